@@ -324,7 +324,7 @@ def current(histories: Sequence[History]) -> History:
     """
     last, others = histories[-1], {history.founding_id: history for history in histories}
     for _ in histories:
-        last = others.get(last.heir, last)
+        last = others.get(last.heir, last) if last.heir else last
     return last
 
 

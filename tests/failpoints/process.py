@@ -44,7 +44,7 @@ def main() -> None:
             importlib.import_module(module)
     directory_module.RealDisk = store_module.RealDisk = WatchedDisk
     # All ship at once, also the one that is to end, and often.
-    shipping_module.Shipping._is_chosen = lambda _: True
+    shipping_module.Shipping._is_chosen = lambda self: self._replica.raft.founding_id != 0
     shipping_module._INTERVAL_S = 0.05
     run_module.Node = SmallNode
     for _ in sys.stdin:

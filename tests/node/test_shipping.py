@@ -169,7 +169,7 @@ def test_two_nodes_that_ship_to_an_unreliable_store_make_a_right_backup(
     monkeypatch.setattr(shipping, "open_to_write", lambda *_: backups)
     monkeypatch.setattr(shipping, "_SHORT_BLOCKS_MAX", 3)
     monkeypatch.setattr(shipping, "_SHORT_BLOCKS_MIN", 2)
-    monkeypatch.setattr(Shipping, "_is_chosen", lambda self: self._replica.raft.role == "follower")
+    monkeypatch.setattr(Shipping, "_is_chosen", lambda self: self._replica.raft.leader not in (None, self._name))
 
     async def scenario() -> None:
         async with run_cluster(f'{STEADY}[backup]\ntarget = "{tmp_path.as_uri()}"\n') as cluster:

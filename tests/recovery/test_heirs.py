@@ -36,6 +36,13 @@ def test_the_books_are_those_of_the_heir_however_long_the_old_cluster_backs_up(b
     assert backups.history(CLUSTER, FIRST).end == 9
 
 
+def test_books_without_a_founding_are_not_the_heir_of_a_cluster_that_has_none(backups: Backups) -> None:
+    put_state(backups, 1, 4, 5, 0)
+    put_state(backups, 61, 4, 20, HEIR)
+
+    assert backups.history(CLUSTER).founding_id == HEIR
+
+
 def test_old_books_are_not_restored_unnoticed_if_the_heir_has_its_backup_elsewhere(
     backups: Backups, tmp_path: Path
 ) -> None:
