@@ -20,7 +20,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
-from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery
+from raftpay.ledger import ACTS, QUERY_LIMIT_MAX, Ledger, TransferQuery
 from raftpay.operations import EpochInfo
 from raftpay.raft.members import Member
 from raftpay.recovery.comparing import pages
@@ -259,7 +259,9 @@ class Standby:
                 is_kept = now is not None and now.timestamp == then.timestamp
                 if now is None:
                     lost.add(then.id)
-                if is_kept != (then.timestamp <= self.epoch.time):
+                # An act has its time in its id, and the timestamp of the entry before it.
+                time = int(then.id.split()[1]) if then.debit_account == ACTS else then.timestamp
+                if is_kept != (time <= self.epoch.time):
                     raise self._trace.violated(
                         "a standby has what was paid before the time that it names",
                         f"that is {self.epoch.time}; of {then} it has {now}",

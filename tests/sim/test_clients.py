@@ -40,14 +40,14 @@ def test_a_payment_that_was_acknowledged_and_is_not_in_the_books_is_found() -> N
     told.by_results([PAYMENT], results(CreateTransferResult.CREATED))
 
     with pytest.raises(ViolationError, match="what the payer was told last is true"):
-        told.check(Ledger())
+        told.check(Ledger(), lost=())
 
 
 def test_what_did_not_happen_and_is_in_no_books_is_true() -> None:
     told = Told(Trace(lambda: 0.0))
     told.by_error([PAYMENT], NotCommitted("as tried"))
 
-    told.check(Ledger())
+    told.check(Ledger(), lost=())
 
 
 def test_payers_ask_every_question_about_the_books() -> None:
