@@ -30,13 +30,12 @@ from raftpay.sim.sockets import ConnectedLoop
 from raftpay.wire.frames import FrameDecoder, encode_frame
 from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.tls import ANY_NODE, NodeTls, call_any_node, client_name, node_name
-from raftpay.wire.tls_transport import Handshakes
+from raftpay.wire.tls_transport import HANDSHAKES_SHARE, Handshakes
 
 NODE = {"subjectAltName": (("DNS", node_name(CLUSTER, "n2")),)}
 OPERATOR = {"subjectAltName": (("DNS", client_name(CLUSTER, "operator")),)}
-# Simulated time between strangers: a flood. Handshakes are given more, so that each is answered.
-PLAIN_S = 0.0002
-TLS_S = 0.02
+# Simulated time between strangers: a flood.
+FLOOD_S = 0.0002
 
 
 class Line(asyncio.Transport):
@@ -175,6 +174,10 @@ class Ports:
         self._loop.deliver(self._timed, act)
         self._run(seconds)
 
+    def _let_handshakes_rest(self) -> None:
+        """So that the next one is answered at once. They pay for real processor time: on a slow machine, for longer."""
+        self._run(self.busy_s / HANDSHAKES_SHARE)
+
     def _call(
         self, accept: Callable[[], asyncio.Protocol], said: list[bytes], certificate: dict[str, Any], seconds: float
     ) -> Line:
@@ -200,7 +203,8 @@ class Ports:
 
     def instead_of_tls(self, data: bytes) -> None:
         """To either port: what may come in place of a handshake, or in the middle of it."""
-        line = self._call(self._handshakes.begin, pieces(data), {}, TLS_S)
+        line = self._call(self._handshakes.begin, pieces(data), {}, FLOOD_S)
+        self._let_handshakes_rest()
         assert not is_met(line), "a stranger has finished a handshake"
 
     def with_damaged_certificate(self, data: bytes) -> None:
@@ -216,11 +220,12 @@ class Ports:
             return  # Not even OpenSSL's client knows how to show it.
         received, said = ssl.MemoryBIO(), ssl.MemoryBIO()
         tls = self._client.wrap_bio(received, said, server_hostname=ANY_NODE)
-        line = self._call(self._handshakes.begin, [], {}, PLAIN_S)
+        line = self._call(self._handshakes.begin, [], {}, FLOOD_S)
         for _ in range(2):
             with contextlib.suppress(ssl.SSLWantReadError):
                 tls.do_handshake()
-            self._act(partial(line.receive, said.read()), TLS_S)
+            self._act(partial(line.receive, said.read()), FLOOD_S)
+            self._let_handshakes_rest()
             received.write(line.sent)
         assert is_met(line) == (shown == self._der), "a damaged certificate is accepted, or a whole one refused"
         line.close()
@@ -228,12 +233,12 @@ class Ports:
     def without_certificate(self, data: bytes) -> None:
         """To the client port, inside TLS: only a token would help."""
         protocol = self._front.connect()
-        self._call(lambda: protocol, pieces(data), {}, PLAIN_S)
+        self._call(lambda: protocol, pieces(data), {}, FLOOD_S)
         assert protocol.caller is STRANGER, "a stranger has logged in"
 
     def as_peer(self, data: bytes) -> None:
         """To the peer port, inside TLS, with the certificate of n2: any bytes, or behind an "f" a frame of them."""
-        self._call(self._peers._accept, framed(data), NODE, PLAIN_S)
+        self._call(self._peers._accept, framed(data), NODE, FLOOD_S)
 
 
 def is_met(line: Line) -> bool:

@@ -69,11 +69,14 @@ def test_faults_strike_for_a_minimum_time_however_little_is_asked(requests: int)
 
 
 def test_the_thousands_of_errors_of_a_cluster_without_a_leader_are_freed_at_once() -> None:
-    gc.collect()
+    def errors() -> set[Exception]:
+        return {thing for thing in gc.get_objects() if isinstance(thing, NotLeaderError | ConnectionRefusedError)}
+
+    of_other_tests = errors()
     gc.disable()
     try:
         simulate(Plan(15))
-        left = [thing for thing in gc.get_objects() if isinstance(thing, NotLeaderError | ConnectionRefusedError)]
+        left = errors() - of_other_tests
     finally:
         gc.enable()
 
