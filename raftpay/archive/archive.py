@@ -232,6 +232,18 @@ class Archive:
         if waiting:
             self.store.rest()
 
+    def take_in_fetched(self) -> Steps:
+        """Like `take_in`. If a file is corrupt, those that do not count yet are removed, so that they are fetched
+        again: no state needs them so far, and no scrub would repair them.
+        """
+        try:
+            yield from self.take_in()
+        except CorruptionError:
+            for name in self._names(chain.FOLDER):
+                if any(number >= self.segments for number in chain.segments_in([name])):
+                    self.disk.remove(name)
+            raise
+
     def _take(self, manifest: Manifest) -> Steps:
         """Add a segment, using the derived files that exist and rebuilding the others."""
         header = self._shelf.header(lookup_name(manifest))

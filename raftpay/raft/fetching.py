@@ -227,8 +227,9 @@ class Fetching:
         part = part_name(offer.digest)
         yield from self.store.lacking(part, lacking)
         if not lacking:
-            yield from self.store.receive(part, offer.index, offer.snapshot_term, written)
+            # The files first: once the snapshot is in place, a start relies on them.
             yield from self.machine.take_in()
+            yield from self.store.receive(part, offer.index, offer.snapshot_term, written)
             yield from self._load(written, loaded)
 
     def _load(self, written: Written, loaded: _Loaded) -> Steps:

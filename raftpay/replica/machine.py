@@ -145,7 +145,7 @@ class Machine:
 
     def take_in(self) -> Iterator[None]:
         """Register fetched files of the state, before `load`. May run off the event loop."""
-        return iter(()) if self._archive is None else self._archive.take_in()
+        return iter(()) if self._archive is None else self._archive.take_in_fetched()
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
         """Build the state from the chunks of an image. Changes nothing; may run off the event loop.

@@ -241,6 +241,18 @@ def test_fetched_segments_count_once_they_are_taken_in() -> None:
     assert at_once(SealedFiles(archive).find(rows[2].ids)).keys() == {id_ for id_ in rows[2].ids if id_}
 
 
+def test_a_fetched_file_that_is_corrupt_before_it_counts_is_missing_again() -> None:
+    leader, follower, rows = SimDisk(1), SimDisk(2), segments(8, 30, 40)
+    whole, archive = sealed(leader, rows), sealed(follower, rows[:1])
+    for file in whole.files[len(archive.files) :]:
+        follower.create(file.name).pwrite(read_whole(leader, file.name)[:-1], 0)
+
+    with pytest.raises(CorruptionError):
+        run(archive.take_in_fetched())
+
+    assert [file for file in whole.files if follower.exists(file.name)] == archive.files
+
+
 def test_a_state_names_lists_of_its_older_files(monkeypatch: pytest.MonkeyPatch) -> None:
     """A snapshot named each file of history: 110 bytes for each, written anew every time."""
     monkeypatch.setattr(Archive, "list_segments", 3)
