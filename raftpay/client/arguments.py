@@ -4,10 +4,10 @@ Only what the wire cannot carry is refused here: wrong types, integers of more t
 events. Whether an amount or an id is valid is decided by the ledger and returned as a result.
 """
 
-import math
 import re
 from collections.abc import Sequence, Sized
 from dataclasses import dataclass
+from operator import countOf
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -23,6 +23,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
+from raftpay.ledger.logged import count_plain
 from raftpay.operations import Asked, Operation, Operations
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
@@ -103,7 +104,7 @@ class EventBatch(Struct, frozen=True, gc=False):
 def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[EventBatch]:
     """Check and encode the events of one call, in order and in as few batches as the limits allow."""
     events = listed(events, kind.name, kind.struct)
-    if set(map(type, events)) - {kind.struct}:
+    if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
         raise Rejected(f"{kind.name}[{index}]: found {type(events[index]).__name__}, expected {kind.struct.__name__}")
     if len(events) <= BATCH_EVENTS_MAX:
@@ -124,9 +125,7 @@ def _encode_some(
     """
     if not events:
         return []
-    encoded, decoded = _encode_checked(kind, events, first)
-    # Use the decoded events, whose flags are plain integers: testing an IntFlag takes ten times as long.
-    is_tied = any(event.flags & kind.fate_shared for event in decoded)
+    encoded, is_tied = _encode_checked(kind, events, first)
     if is_part and is_tied:
         raise Rejected(
             f"{kind.name}: more than {BATCH_EVENTS_MAX} (BATCH_EVENTS_MAX) events, some of them LINKED or IMPORTED: "
@@ -146,13 +145,15 @@ def _encode_some(
     ]
 
 
-def _encode_checked(kind: EventKind[Event, Any], events: Sequence[Event], first: int) -> tuple[bytes, list[Event]]:
-    """Return the events' bytes, and the events as the node will read them."""
+def _encode_checked(kind: EventKind[Event, Any], events: Sequence[Event], first: int) -> tuple[bytes, bool]:
+    """Return the events' bytes, and whether some are tied to the others."""
     try:
         encoded = _ENCODER.encode(events)
+        if kind.struct is Transfer and count_plain(encoded):
+            return encoded, False
         # A struct does not check its values when built. Decoding what will be sent does, with the server's own types,
-        # at 0.6 us an event.
-        return encoded, kind.decoder.decode(encoded)
+        # at 0.6 us an event. Decoded flags are plain integers: testing an IntFlag takes ten times as long.
+        return encoded, any(event.flags & kind.fate_shared for event in kind.decoder.decode(encoded))
     except (ValueError, TypeError, OverflowError, RecursionError):
         for index, event in enumerate(events):
             check_fields(event, f"{kind.name}[{first + index}].")
@@ -189,9 +190,11 @@ def check_value(value: object, expected: Any, where: str) -> None:  # Any: a typ
 
 def listed(items: Sequence[Item], name: str, kind: type[Item]) -> list[Item]:
     """Return them as a list. Refuses text, which is a sequence too, and sets, which have no order."""
-    if not isinstance(items, list | tuple):
+    if isinstance(items, list):
+        return items
+    if not isinstance(items, tuple):
         raise Rejected(f"{name}: found {type(items).__name__}, expected a list of {kind.__name__}")
-    return items if isinstance(items, list) else list(items)
+    return list(items)
 
 
 def encode_params(operation: Operation[Asked, Any], request: Asked) -> Raw:  # Any: whatever it replies
@@ -212,15 +215,18 @@ def header_length(count: int) -> int:
 
 def join_events(batches: Sequence[EventBatch]) -> bytes:
     """The msgpack array of all their events, in order."""
-    count = sum(batch.count for batch in batches)
+    count, bodies = 0, []
+    for batch in batches:
+        count += batch.count
+        bodies.append(batch.body)
     header = bytes([0x90 | count]) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
     assert count <= BATCH_EVENTS_MAX
-    return header + b"".join([batch.body for batch in batches])
+    return b"".join([header, *bodies])
 
 
 def check_deadline(deadline_s: float) -> float:
     """Return it if it is a valid waiting time."""
-    if type(deadline_s) not in (int, float) or not 0 < deadline_s <= DEADLINE_S_MAX or math.isnan(deadline_s):
+    if type(deadline_s) not in (int, float) or not 0 < deadline_s <= DEADLINE_S_MAX:  # also NaN
         raise Rejected(f"deadline_s: found {deadline_s!r}, expected seconds, above 0 and at most {DEADLINE_S_MAX:g}")
     return deadline_s
 

@@ -22,6 +22,14 @@ def read_command(payload: bytes) -> "Command | PlainCommand":
     return (native.PlainCommand.read(payload) if native.IS_COMPILED else None) or decode_command(payload)
 
 
+def count_plain(transfers: bytes | memoryview) -> int:
+    """How many a msgpack array has, if it is known without decoding them that all are well formed and have no flags.
+
+    Otherwise 0, as always without compiled code.
+    """
+    return native.plain.count_plain(transfers) if native.IS_COMPILED else 0
+
+
 def decode_command(payload: bytes) -> Command:
     """The same, decoded in any case."""
     return _decoder.decode(memoryview(payload)[1:])

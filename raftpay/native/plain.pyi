@@ -28,6 +28,8 @@ class IdRows:
 class Names:
     def update(self, ids: list[str]) -> None: ...
 
+def count_plain(events: bytes | memoryview) -> int: ...
+
 class PlainCommand:
     payload: bytes
     time: int

@@ -11,11 +11,13 @@ RowTable      fingerprint -> row, the hash table behind the next two
 IdRows        transfer id -> row, in place of a dict
 Names         account id -> row
 PlainCommand  a command that only creates plain transfers
+count_plain   the same checks of form for a request, in the client and at the leader's door
 
 All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Rows and
 times have 64 bits. The fingerprint of a text is Python's own keyed hash; equal ones are told apart by the texts.
 """
 
+cimport cython
 from cpython.array cimport array, clone, resize_smart
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyByteArray_Resize
 from libc.stdint cimport int32_t, uint8_t, uint16_t, uint32_t
@@ -49,7 +51,7 @@ cdef extern from *:
 
 cdef extern from "Python.h":
     ctypedef struct PyObject
-    PyObject *PyList_GET_ITEM(object items, Py_ssize_t place)
+    PyObject **PySequence_Fast_ITEMS(object items)
     Py_ssize_t Py_SIZE(object thing)
     bint PyUnicode_IS_ASCII(str text)
     Py_ssize_t PyUnicode_GET_LENGTH(str text)
@@ -78,11 +80,12 @@ cdef array _INT32 = array("i"), _INT64 = array("q"), _UINT16 = array("H")
 
 cdef inline int64 *_grow(array column, Py_ssize_t more) except NULL:
     """Adds cells to a column of 64-bit numbers. Returns where they are."""
-    cdef Py_ssize_t size = len(column)
+    cdef Py_ssize_t size = Py_SIZE(column)
     resize_smart(column, size + more)
     return column.data.as_longlongs + size
 
 
+@cython.final
 cdef class Texts:
     """A column of texts. Behaves like a list of str, as far as the ledger uses one.
 
@@ -100,8 +103,9 @@ cdef class Texts:
 
     cdef int add(self, const void *text, Py_ssize_t size) except -1:
         cdef Py_ssize_t start = PyByteArray_GET_SIZE(self._data)
-        PyByteArray_Resize(self._data, start + size)
-        memcpy(PyByteArray_AS_STRING(self._data) + start, text, size)
+        if size:
+            PyByteArray_Resize(self._data, start + size)
+            memcpy(PyByteArray_AS_STRING(self._data) + start, text, size)
         _grow(self._ends, 1)[0] = start + size
         return 0
 
@@ -119,8 +123,10 @@ cdef class Texts:
             return ""  # most references and nearly all target ids
         return self.at(place)[: self.end(place) - self.start(place)].decode("utf-8", "surrogatepass")
 
-    def append(self, str text not None):
+    cpdef append(self, str text):
         cdef bytes encoded
+        if text is None:
+            raise TypeError("expected a text, found None")
         if PyUnicode_IS_ASCII(text):
             self.add(PyUnicode_1BYTE_DATA(text), PyUnicode_GET_LENGTH(text))
         else:
@@ -410,9 +416,18 @@ cdef class Names(RowTable):
             self._texts.append(ids[row])
             self.put(hash_of(self._texts.at(row), self._texts.end(row) - self._texts.start(row)), row)
 
-    cdef inline int32_t row_of(self, const void *text, Py_ssize_t size) noexcept:
+    cdef inline void prefetch(self, uint64 fingerprint, int step) noexcept:
+        """Loads what `row_of` will read, in three steps: each says where the next one is."""
+        cdef Slot *slot = self.slot(fingerprint)
+        if step == 0:
+            prefetch(slot)
+        elif slot.number and step == 1:
+            prefetch(self._texts._ends.data.as_longlongs + slot.number - 1)
+        elif slot.number:
+            prefetch(self._texts.at(slot.number - 1))
+
+    cdef inline int32_t row_of(self, uint64 fingerprint, const void *text, Py_ssize_t size) noexcept:
         """-1 for an unknown account."""
-        cdef uint64 fingerprint = hash_of(text, size)
         cdef uint64 place = fingerprint
         cdef int64 row
         while self.slot(place).number:
@@ -436,7 +451,7 @@ cdef struct Transfer:
     uint16_t code
     int32_t debit, credit
     int64 amount, timestamp
-    uint64 fingerprint  # of the id
+    uint64 fingerprint, debit_fingerprint, credit_fingerprint  # of the three ids
 
 
 cdef struct Log:
@@ -556,6 +571,20 @@ cdef inline bint _is_well_formed(Log *log, Transfer *event):
     )
 
 
+def count_plain(const uint8_t[::1] events not None):
+    """How many transfers a msgpack array has, if all are plain and well formed. Otherwise 0: decode it to see why."""
+    cdef Transfer event
+    if not 0 < len(events) <= PAYLOAD_BYTES_MAX:
+        return 0
+    cdef Log log = Log(&events[0], 0, <uint32_t>len(events), False)
+    cdef uint32_t count = _read_array(&log)
+    for _ in range(count):
+        _read_transfer(&log, &event)
+        if log.is_odd or not _is_well_formed(&log, &event):
+            return 0
+    return count if log.at == log.end else 0
+
+
 cdef struct Balances:
     int64 *debits_pending
     int64 *debits_posted
@@ -595,18 +624,29 @@ cdef inline bint _has_room(Balances *of, Transfer *event) noexcept:
 cdef inline int _add_to_history(histories, array rows, int32_t account, int64 row) except -1:
     """Histories.add for one of the two accounts. rows: its history."""
     _grow(rows, 1)[0] = row
-    if len(rows) % CHECKPOINT_ROWS == 0:
+    if Py_SIZE(rows) % CHECKPOINT_ROWS == 0:
         histories.checkpoint(account)
     return 0
 
 
-cdef inline void _prefetch_history(list histories, int32_t account) noexcept:
-    prefetch(<void *>PyList_GET_ITEM(histories, account))
+cdef inline void _prefetch_history(list histories, int32_t account, int step) noexcept:
+    """Loads the end of an account's history, in three steps: each says where the next one is."""
+    cdef PyObject **rows = PySequence_Fast_ITEMS(histories) + account
+    if step == 0:
+        prefetch(rows)
+    elif step == 1:
+        prefetch(rows[0])
+    else:
+        prefetch((<array>rows[0]).data.as_longlongs + Py_SIZE(<object>rows[0]))
 
 
-cdef inline void _prefetch_end(list histories, int32_t account) noexcept:
-    cdef PyObject *rows = PyList_GET_ITEM(histories, account)
-    prefetch((<array>rows).data.as_longlongs + Py_SIZE(<object>rows))
+cdef inline void _prefetch_balances(Balances *of, Transfer *event) noexcept:
+    prefetch(&of.guards[event.debit])
+    prefetch(&of.guards[event.credit])
+    prefetch(&of.debits_pending[event.debit])
+    prefetch(&of.debits_posted[event.debit])
+    prefetch(&of.credits_pending[event.credit])
+    prefetch(&of.credits_posted[event.credit])
 
 
 cdef class PlainCommand:
@@ -662,6 +702,8 @@ cdef class PlainCommand:
             if log.is_odd or not _is_well_formed(log, event):
                 return False
             event.fingerprint = hash_of(log.payload + event.id.start, event.id.size)
+            event.debit_fingerprint = hash_of(log.payload + event.debit_account.start, event.debit_account.size)
+            event.credit_fingerprint = hash_of(log.payload + event.credit_account.start, event.credit_account.size)
             event.timestamp = self.time + self._count
             self.ids.add(log.payload + event.id.start, event.id.size)
         self._count += size > 0
@@ -696,11 +738,19 @@ cdef class PlainCommand:
         cdef const uint8_t *payload = self.payload
         cdef Transfer *event
         cdef Py_ssize_t place
+        cdef Text debit, credit
+        cdef int step
         names.update(accounts.ids)
         for place in range(self._count):
+            if place + AHEAD < self._count:
+                for step in range(3):
+                    event = &self._transfers[place + AHEAD - step * (AHEAD // 3)]
+                    names.prefetch(event.debit_fingerprint, step)
+                    names.prefetch(event.credit_fingerprint, step)
             event = &self._transfers[place]
-            event.debit = names.row_of(payload + event.debit_account.start, event.debit_account.size)
-            event.credit = names.row_of(payload + event.credit_account.start, event.credit_account.size)
+            debit, credit = event.debit_account, event.credit_account
+            event.debit = names.row_of(event.debit_fingerprint, payload + debit.start, debit.size)
+            event.credit = names.row_of(event.credit_fingerprint, payload + credit.start, credit.size)
             if event.debit < 0 or event.credit < 0 or event.debit == event.credit:
                 return False
             # There is one object for each currency.
@@ -735,19 +785,17 @@ cdef class PlainCommand:
         cdef IdRows rows = books.transfers.rows
         cdef list results = [0] * self._count
         cdef Py_ssize_t place, created = 0
+        cdef int step
         cdef Transfer *event
         histories = books.histories
         cdef list histories_rows = histories.rows
         for place in range(self._count):
             if place + AHEAD < self._count:
-                event = &self._transfers[place + AHEAD]
-                _prefetch_history(histories_rows, event.debit)
-                _prefetch_history(histories_rows, event.credit)
-                prefetch(&balances.debits_posted[event.debit])
-                prefetch(&balances.credits_posted[event.credit])
-                event = &self._transfers[place + AHEAD // 2]
-                _prefetch_end(histories_rows, event.debit)
-                _prefetch_end(histories_rows, event.credit)
+                _prefetch_balances(&balances, &self._transfers[place + AHEAD])
+                for step in range(3):
+                    event = &self._transfers[place + AHEAD - step * (AHEAD // 3)]
+                    _prefetch_history(histories_rows, event.debit, step)
+                    _prefetch_history(histories_rows, event.credit, step)
             event = &self._transfers[place]
             if not _has_room(&balances, event):
                 results[place] = creator.refuse(self.ids[place], event.debit, event.credit, event.amount)

@@ -7,7 +7,7 @@ numbers, checked by the caller to have the same length.
 
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from libc.stdint cimport uint8_t, uint16_t, uint32_t
-from libc.string cimport memcpy
+from libc.string cimport memcmp, memcpy, memset
 
 ctypedef long long int64
 ctypedef unsigned long long uint64
@@ -15,7 +15,6 @@ ctypedef unsigned long long uint64
 cdef extern from *:
     const uint32_t RAFTPAY_SOURCE
     int leading_zeros "__builtin_clzll" (uint64 number) noexcept nogil
-    ctypedef uint64 wide "unsigned __int128"
 
 cdef enum:
     BLOCK = 128
@@ -45,27 +44,30 @@ cdef uint8_t *_put_varint(uint8_t *to, uint64 number) noexcept nogil:
 
 cdef uint8_t *_put_bits(uint8_t *to, const uint64 *numbers, int width) noexcept nogil:
     """Packs a miniblock into `width` bits each, the lowest first."""
-    cdef wide waiting = 0
+    cdef uint64 waiting = 0
     cdef int count = 0, place
     for place in range(MINIBLOCK):
-        waiting |= <wide>numbers[place] << count
+        waiting |= numbers[place] << count
         count += width
-        while count >= 32:
-            memcpy(to, &waiting, 4)
-            to += 4
-            waiting >>= 32
-            count -= 32
-    return to
+        if count >= 64:
+            memcpy(to, &waiting, 8)
+            to += 8
+            count -= 64
+            waiting = numbers[place] >> width - count if count else 0
+    # 32 bits are left if the width is odd, else none.
+    memcpy(to, &waiting, 4)
+    return to + count // 8
 
 
 cdef bint _has_bits(const uint8_t *packed, const uint64 *numbers, int width) noexcept nogil:
     """Whether a reader will find the numbers there."""
-    cdef wide found = 0
-    cdef int place
-    cdef uint64 difference = 0, mask = <uint64>-1 >> (64 - width)
+    cdef unsigned int place, bit
+    cdef uint64 low, high, difference = 0, mask = <uint64>-1 >> (64 - width)
     for place in range(MINIBLOCK):
-        memcpy(&found, packed + place * width // 8, CHECKED_BYTES)
-        difference |= (<uint64>(found >> place * width % 8) & mask) ^ numbers[place]
+        bit = place * width
+        memcpy(&low, packed + bit // 8, 8)
+        high = packed[bit // 8 + 8]
+        difference |= ((low >> bit % 8 | high << 56 << 8 - bit % 8) & mask) ^ numbers[place]
     return difference == 0
 
 
@@ -77,13 +79,18 @@ cdef uint8_t *_put_block(uint8_t *to, const int64 *deltas, Py_ssize_t count) noe
     cdef const uint64 *miniblock = numbers
     cdef Py_ssize_t place
     cdef uint8_t *width
-    for place in range(count):
+    # As in most columns of ordinary transfers.
+    cdef bint are_equal = not memcmp(deltas, deltas + 1, 8 * (count - 1))
+    for place in range(0 if are_equal else count):
         least = min(least, deltas[place])
-    for place in range(BLOCK):
-        numbers[place] = <uint64>deltas[place] - <uint64>least if place < count else 0
     # Zigzag: small numbers of either sign are short.
     width = _put_varint(to, <uint64>least << 1 ^ <uint64>(least >> 63))
     to = width + MINIBLOCKS
+    if are_equal:
+        memset(width, 0, MINIBLOCKS)
+        return to
+    for place in range(BLOCK):
+        numbers[place] = <uint64>deltas[place] - <uint64>least if place < count else 0
     for _ in range(MINIBLOCKS):
         bits = 0
         for place in range(MINIBLOCK):
@@ -126,23 +133,23 @@ def replay(
     cdef Py_ssize_t rows = len(flags), accounts = len(starts) - 1, account, place, row, side
     assert len(amounts) == len(target_amounts) == after.shape[1] == rows and len(entries) == 2 * rows
     assert balances.shape[1] == accounts and starts[accounts] == 2 * rows
+    # The account of each entry. Row by row, the columns are written in order, which is several times as fast.
+    cdef bytearray memory = bytearray(2 * rows * sizeof(uint32_t))
+    cdef uint32_t *owners = <uint32_t *>PyByteArray_AS_STRING(memory)
     # Unsigned, because sums of damaged rows may overflow.
-    cdef uint64[4] own
+    cdef uint64 pending, posted
     with nogil:
         for account in range(accounts):
-            for place in range(4):
-                own[place] = balances[place, account]
             for place in range(starts[account], starts[account + 1]):
-                row, side = entries[place] >> 1, 2 * (entries[place] & 1)
-                if flags[row] & PENDING:
-                    own[side] += amounts[row]
-                if flags[row] & (POST | VOID | EXPIRY):
-                    own[side] -= target_amounts[row]
-                if not flags[row] & (PENDING | VOID | EXPIRY):
-                    own[side + 1] += amounts[row]
-                after[2 * side, row] = own[0]
-                after[2 * side + 1, row] = own[1]
-                after[2 * side + 2, row] = own[2]
-                after[2 * side + 3, row] = own[3]
-            for place in range(4):
-                balances[place, account] = own[place]
+                owners[entries[place]] = <uint32_t>account
+        for row in range(rows):
+            pending = amounts[row] if flags[row] & PENDING else 0
+            if flags[row] & (POST | VOID | EXPIRY):
+                pending -= <uint64>target_amounts[row]
+            posted = 0 if flags[row] & (PENDING | VOID | EXPIRY) else amounts[row]
+            for side in range(2):
+                account = owners[2 * row + side]
+                balances[2 * side, account] = <uint64>balances[2 * side, account] + pending
+                balances[2 * side + 1, account] = <uint64>balances[2 * side + 1, account] + posted
+                for place in range(4):
+                    after[4 * side + place, row] = balances[place, account]

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from raftpay.errors import ProtocolError
+from raftpay.ledger.logged import count_plain
 from raftpay.ledger.types import (
     COMMAND_VERSION,
     CURRENCY_LENGTH_MAX,
@@ -83,6 +84,8 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
 
 def check_create_transfers(events: Buffer) -> CheckedRequest:
     """Check a batch of transfers, a msgpack array. Raises ProtocolError naming the event and the field."""
+    if count := count_plain(events):
+        return _checked(b"\x92\x02" + events, count)
     try:
         transfers = _transfers_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError

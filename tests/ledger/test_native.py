@@ -9,7 +9,7 @@ from raftpay import native
 from raftpay.archive.parquet_file import packed_deltas
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.ledger.id_rows import id_rows
-from raftpay.ledger.logged import read_command
+from raftpay.ledger.logged import count_plain, read_command
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.ledger.both_ways import compare
 
@@ -38,6 +38,20 @@ def test_refused_transfers_leave_the_others_of_their_batch_plain() -> None:
     assert [len(answer.results) for answer in answers] == [1, 2]
     assert [bool(result) for answer in answers for result in answer.results] == [False, True, True]
     assert ledger.transfer_count == 1
+
+
+def test_a_request_that_passes_for_plain_can_be_decoded_and_has_no_flags() -> None:
+    """Otherwise a leader would log what stops every node."""
+    whole = msgspec.msgpack.encode(
+        [Transfer("t1", "a", "b", 2**40, code=300, reference="家賃", currency="EUR"), Transfer("t2", "a", "b", 1)]
+    )
+    damaged = [whole[:at] + bytes([byte]) + whole[at + 1 :] for at in range(len(whole)) for byte in range(256)]
+
+    for events in filter(count_plain, damaged):
+        decoded = msgspec.msgpack.decode(events, type=list[Transfer])
+        assert [event.flags for event in decoded] == [0] * count_plain(events)
+        assert max(map(len, msgspec.msgpack.decode(events))) <= len(Transfer.__struct_fields__)
+    assert [count_plain((whole + b"\0")[:size]) for size in range(len(whole) + 2)] == [0] * len(whole) + [2, 0]
 
 
 def test_the_table_of_ids_is_a_dict() -> None:
