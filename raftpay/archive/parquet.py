@@ -114,9 +114,10 @@ class ColumnStore:
     def rest(self) -> None:
         """Close the connection: after reading a segment it holds 50 MB, and opening another takes 12 ms."""
         with self._lock:
-            if self._opened is not None:
-                self._opened.close()
-                self._opened = None
+            if self._opened is None:
+                return
+            self._opened.close()
+            self._opened = None
         _give_back_memory()
 
     @contextmanager

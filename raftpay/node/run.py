@@ -30,9 +30,9 @@ _SIGNALLED: Final = 128
 # mallopt(3): blocks from this size on are allocated by mmap, and up to so much free memory is kept for smaller ones.
 # Setting them stops glibc from raising them by itself.
 _M_MMAP_THRESHOLD: Final = -3
-_LARGE_BYTES: Final = 2 << 20
+_LARGE_BYTES: Final = 12 << 20
 _M_TRIM_THRESHOLD: Final = -1
-_KEPT_BYTES: Final = 16 << 20
+_KEPT_BYTES: Final = 64 << 20
 
 
 async def run_node(config: ClusterConfig, name: str) -> None:
@@ -101,11 +101,11 @@ async def _run(config: ClusterConfig, name: str) -> None:
 
 
 def _return_memory() -> None:
-    """Return large blocks of memory to the system when they are freed. Otherwise glibc would keep those of a sealed
-    segment, some 60 MB, for the next one.
+    """Return large blocks of memory to the system when they are freed. Otherwise glibc would keep the runs of the id
+    index that were merged.
 
-    Not blocks of the size of a full log entry, or of one column of a segment: they are needed again at once, and fresh
-    pages from the system cost more than what is done with them.
+    Not those of a full log entry, or of a segment that is sealed: they are needed again soon, and fresh pages from the
+    system cost more than what is done with them.
     """
     # Missing with other C libraries; that only costs memory.
     with contextlib.suppress(OSError, AttributeError):
