@@ -1,6 +1,7 @@
 """The loads: each uses a cluster in another way, between accounts that `books` has opened."""
 
 import asyncio
+import itertools
 import random
 import selectors
 import time
@@ -20,6 +21,8 @@ DEADLINE_S: Final = 30.0
 PAYERS: Final = 64
 # Batches are made before the load begins, up to so many transfers: it measures the cluster, not itself.
 _MADE_BEFORE: Final = 200_000
+# More than a segment of history has, so that sealing gains nothing when they repeat.
+_PAIRS_MIN: Final = 200_003
 # After an error that came at once.
 _PAUSE_S: Final = 0.02
 
@@ -81,20 +84,23 @@ def run_load(load: Coroutine[None, None, T], *, is_paced: bool = False) -> T:
 
 
 class Transfers:
-    """Makes transfers between random ones of so many accounts, with ids of its own."""
+    """Makes transfers between random ones of so many accounts, with ids of its own.
+
+    The pairs of accounts repeat after a while, because drawing one takes longer than a node needs to apply a transfer.
+    """
 
     def __init__(self, accounts: int) -> None:
-        self._accounts, self._prefix, self._number = accounts, f"bench:{time.time_ns():x}", 0
-        self._random = random.Random(1)
+        dice = random.Random(1)
+        names = [account_id(number) for number in range(accounts)]
+        debits = dice.choices(range(accounts), k=max(_PAIRS_MIN, 2 * accounts))
+        distances = dice.choices(range(1, accounts), k=len(debits))
+        credits = [names[debit - distance] for debit, distance in zip(debits, distances, strict=True)]
+        ids = map(f"bench:{time.time_ns():x}-{{}}".format, itertools.count(1))
+        sides = itertools.cycle([names[debit] for debit in debits]), itertools.cycle(credits)
+        self._made = map(Transfer, ids, *sides, itertools.repeat(100))
 
     def take(self, count: int) -> list[Transfer]:
-        made = []
-        for _ in range(count):
-            self._number += 1
-            debit = self._random.randrange(self._accounts)
-            credit = (debit + self._random.randrange(1, self._accounts)) % self._accounts
-            made.append(Transfer(f"{self._prefix}-{self._number}", account_id(debit), account_id(credit), 100))
-        return made
+        return list(itertools.islice(self._made, count))
 
 
 class Payers:
