@@ -2,6 +2,7 @@
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from itertools import accumulate
 from typing import Final, Generic, TypeVar, overload
 
 from msgspec import Struct
@@ -60,20 +61,17 @@ ACCESS_RESULTS: Final = ResultTable(AccessResult)
 class Outcomes(Sequence[Outcome[ResultKind]]):
     """One Outcome per event sent, in order. Takes a byte per event; each Outcome is created on access."""
 
-    __slots__ = ("_numbers", "_starts", "_table", "_timestamps")
+    __slots__ = ("_numbers", "_parts", "_starts", "_table")
 
     def __init__(self, table: ResultTable[ResultKind], parts: Sequence[tuple[int, bytes]]) -> None:
         """parts: for each request that carried the events, the time of its first event and its result numbers."""
-        self._table = table
-        self._numbers = parts[0][1] if len(parts) == 1 else b"".join(numbers for _, numbers in parts)
-        # Position and time of each part's first event.
-        self._starts: list[int] = []
-        self._timestamps: list[int] = []
-        start = 0
-        for timestamp, numbers in parts or [(0, b"")]:
-            self._starts.append(start)
-            self._timestamps.append(timestamp)
-            start += len(numbers)
+        self._table, self._parts = table, parts
+        # _starts: the position of each part's first event.
+        if len(parts) == 1:
+            self._numbers, self._starts = parts[0][1], [0]
+        else:
+            self._numbers = b"".join(numbers for _, numbers in parts)
+            self._starts = [0, *accumulate(len(numbers) for _, numbers in parts)]
 
     @property
     def numbers(self) -> bytes:
@@ -103,13 +101,12 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         number = self._numbers[index]
         position = index if index >= 0 else index + len(self._numbers)
         part = bisect_right(self._starts, position) - 1
-        return Outcome(self._table.members[number], self._timestamps[part] + position - self._starts[part])
+        return Outcome(self._table.members[number], self._parts[part][0] + position - self._starts[part])
 
     def __iter__(self) -> Iterator[Outcome[ResultKind]]:
         members = self._table.members
-        ends = [*self._starts[1:], len(self._numbers)]
-        for start, end, timestamp in zip(self._starts, ends, self._timestamps, strict=True):
-            for offset, number in enumerate(self._numbers[start:end]):
+        for timestamp, numbers in self._parts:
+            for offset, number in enumerate(numbers):
                 yield Outcome(members[number], timestamp + offset)
 
     def __eq__(self, other: object) -> bool:

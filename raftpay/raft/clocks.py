@@ -28,10 +28,10 @@ class Reading(NamedTuple):
     high: int
     at_ns: int
 
-    def at(self, now_ns: int) -> "Reading":
-        """The same reading later on, when it is less certain."""
+    def at(self, now_ns: int) -> tuple[int, int]:
+        """Low and high later on, when it is less certain."""
         drift = (now_ns - self.at_ns) // _DRIFT_PARTS
-        return Reading(self.low - drift, self.high + drift, now_ns)
+        return self.low - drift, self.high + drift
 
 
 def agreed_time(own: int, clocks: Mapping[str, tuple[int, int]], reach: int, is_majority: IsMajority) -> int | None:
@@ -39,14 +39,13 @@ def agreed_time(own: int, clocks: Mapping[str, tuple[int, int]], reach: int, is_
 
     clocks: the least and the most that each may show.
     """
-    allowed = {name: (high - reach, low + reach) for name, (low, high) in clocks.items()}
 
     def is_agreed(time: int) -> bool:
-        return is_majority([name for name, (first, last) in allowed.items() if first <= time <= last])
+        return is_majority([name for name, (low, high) in clocks.items() if high - reach <= time <= low + reach])
 
     if is_agreed(own):
         return own
-    borders = [border for allowance in allowed.values() for border in allowance]
+    borders = [border for low, high in clocks.values() for border in (high - reach, low + reach)]
     agreed = sorted(filter(is_agreed, [*borders, *((low + high) // 2 for low, high in clocks.values())]))
     return agreed[len(agreed) // 2] if agreed else None
 
@@ -78,8 +77,8 @@ class Clocks:
         reading = Reading(clock_ns - now_ns, clock_ns - sent_ns, now_ns)
         if peer in self._readings:
             # Both readings hold, unless the clock was set in between.
-            before = self._readings[peer].at(now_ns)
-            both = Reading(max(before.low, reading.low), min(before.high, reading.high), now_ns)
+            low, high = self._readings[peer].at(now_ns)
+            both = Reading(max(low, reading.low), min(high, reading.high), now_ns)
             reading = both if both.low <= both.high else reading
         self._readings[peer] = reading
 
@@ -129,10 +128,11 @@ class Clocks:
     def _shown(self) -> dict[str, tuple[int, int]]:
         """The least and the most that each clock may show now."""
         now_ns, wall_ns = self._steady_ns(), self.wall_ns()
-        readings = ((peer, reading.at(now_ns)) for peer, reading in self._readings.items())
-        return {self._name: (wall_ns, wall_ns)} | {
-            peer: (now_ns + reading.low, now_ns + reading.high) for peer, reading in readings
-        }
+        shown = {self._name: (wall_ns, wall_ns)}
+        for peer, reading in self._readings.items():
+            low, high = reading.at(now_ns)
+            shown[peer] = now_ns + low, now_ns + high
+        return shown
 
 
 def _shown_utc(low: int, high: int) -> str:

@@ -402,7 +402,7 @@ class PeerTransport:
 
     def _on_message(self, connection: _Connection, message: Message) -> None:
         if connection.peer is not None:
-            if isinstance(message, Hello | HelloReply):
+            if isinstance(message, (Hello, HelloReply)):
                 raise ProtocolError("a second hello on one connection")
             self._events.received(connection.peer, message)
             return

@@ -29,12 +29,9 @@ class Sealing:
 
     def look(self) -> None:
         """Start to seal if there is anything to seal. Called after each command, on the event loop."""
-        if self._is_busy:
+        if self._is_busy or len(self._ledger.cuts) < 2 or self._clock() < self._rest_until_s:
             return
-        segments = self._ledger.segments()
-        if not segments or self._clock() < self._rest_until_s:
-            return
-        segment = segments[0]
+        segment = self._ledger.segments()[0]
         # After a restart a node may complete segments that it sealed in its previous life.
         outcome = "sealed" if segment.number >= self._archive.segments else "sealed before, and the same"
         self._is_busy = True
