@@ -124,10 +124,14 @@ class Handover:
 
         If a member has yet to be filled, only a leader with the right books can do it, and then there is a majority.
         """
-        if not self._engine.notes.books.doubt:
+        engine = self._engine
+        if not engine.notes.books.doubt:
             self._no_doubt_s = now()
         elif now() - self._no_doubt_s >= _DOUBT_EVERY_S:
-            self._ask("the books of this node may be wrong", self._successors(0), _DOUBT_EVERY_S)
+            # Whether or not everything is committed: that may take the very members that have to be filled.
+            connected = filter(engine.stock.is_connected, engine.membership.other_voters)
+            level = [name for name in connected if engine.match_index(name) == engine.last_index]
+            self._ask("the books of this node may be wrong", level, _DOUBT_EVERY_S)
 
     def look_at_preference(self) -> None:
         """Hand over to a preferred node after a calm time: every voter is there and well, and so is the cluster."""

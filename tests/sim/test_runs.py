@@ -256,6 +256,11 @@ def test_an_empty_node_is_filled_though_the_leader_has_wrong_books() -> None:
     assert explain(Plan(54000080, kinds=("kill", "pause", "stall", "partition", "alter", "clock"))) == ""
 
 
+def test_a_leader_with_wrong_books_hands_over_though_its_last_entries_are_not_committed() -> None:
+    """Three of five refuse its snapshot, so that nothing can be."""
+    assert explain(Plan(110000606, nodes=5)) == ""
+
+
 def test_different_seeds_give_different_runs() -> None:
     digests = {simulate(Plan(seed, requests=50)).trace_digest for seed in range(3)}
 
