@@ -4,11 +4,13 @@
 processors, before an archive is opened: a restore would otherwise spend most of its time on it.
 """
 
+import os
 import signal
+import threading
 from collections.abc import Generator
 from concurrent.futures import ProcessPoolExecutor
 from functools import cache, partial
-from multiprocessing import get_context
+from multiprocessing import get_context, parent_process
 from pathlib import Path
 from typing import Final
 
@@ -52,14 +54,22 @@ def derive_all(root: Path, cluster_id: str) -> None:
     disk.make_folder(DERIVED_FOLDER)
     seed = disk.random_u32() << 32 | disk.random_u32()
     # Forking would copy the locks of other threads.
-    with ProcessPoolExecutor(mp_context=get_context("spawn"), initializer=_leave_interrupts) as processes:
+    with ProcessPoolExecutor(mp_context=get_context("spawn"), initializer=_follow_parent) as processes:
         for _ in processes.map(partial(_derive_one, root, seed), manifests):
             continue
 
 
-def _leave_interrupts() -> None:
-    """Ctrl-C is for the process that waits for this one."""
+def _follow_parent() -> None:
+    """Ctrl-C is for the process that waits for this one. If that is killed, nobody would tell this one to end."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+    def end_with_it() -> None:
+        parent = parent_process()
+        assert parent is not None
+        parent.join()
+        os._exit(1)
+
+    threading.Thread(target=end_with_it, daemon=True).start()
 
 
 @cache
