@@ -33,7 +33,7 @@ class Store(Protocol):
     def put_new(self, name: str, data: bytes) -> bool:
         """Store an object durably, unless there is one of that name. Returns whether this call has created it.
 
-        After an error it may be there all the same: see `claim`.
+        After an error it may be there all the same.
         """
 
     def get(self, name: str) -> bytes | None:
@@ -139,14 +139,6 @@ def open_store(url: str) -> Store:
     store = FolderStore(Path(unquote(parts.path)))
     store.check()
     return store
-
-
-def claim(store: Store, name: str, data: bytes) -> bool:
-    """Create an object that only one can have. Returns whether it is this caller's.
-
-    data: unlike that of any other caller. So the answer is right even if that to an earlier attempt was lost.
-    """
-    return store.put_new(name, data) or store.get(name) == data
 
 
 def check_put_new(store: Store) -> None:

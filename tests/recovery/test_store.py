@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftpay.errors import ConfigError, StorageError
-from raftpay.recovery.store import FolderStore, Store, check_put_new, claim, left_over, open_store
+from raftpay.recovery.store import FolderStore, Store, check_put_new, left_over, open_store
 
 
 @pytest.fixture(params=["folder", "s3"])
@@ -34,16 +34,10 @@ def test_of_many_writers_one_creates_an_object(store: Store) -> None:
     check_put_new(store)
     with ThreadPoolExecutor(8) as writers:
         for name in map(str, range(5)):
-            created = list(writers.map(lambda writer: claim(store, f"epoch/{name}", b"%d" % writer), range(8)))  # noqa: B023
+            created = list(writers.map(lambda writer: store.put_new(f"epoch/{name}", b"%d" % writer), range(8)))  # noqa: B023
 
             assert created.count(True) == 1
             assert store.get(f"epoch/{name}") == b"%d" % created.index(True)
-
-
-def test_who_did_not_hear_that_a_claim_succeeded_hears_it_the_next_time(store: Store) -> None:
-    store.put_new("epoch/1", b"mine")
-
-    assert (claim(store, "epoch/1", b"mine"), claim(store, "epoch/1", b"another's")) == (True, False)
 
 
 def test_a_new_object_is_found_though_an_nfs_client_remembers_that_it_was_missing(
