@@ -81,6 +81,7 @@ judge: .venv
 faults: .venv
 	$(BIN)/raftpay drill faults --minutes $(FAULT_MINUTES)
 	$(BIN)/python -m tests.failpoints
+	$(BIN)/python -m tests.failpoints.recoveries
 	$(BIN)/python -m tests.faults.upkeep
 
 # The files in deploy/, each by its own tool. The first run fetches two of them; systemd-analyze comes with systemd.
