@@ -1,30 +1,31 @@
 """`python -m bench.disaster`: pays with and without a continuous backup, then loses every disk at once and restores.
 
-Prints what the backup costs, how long the restore took until the first payment, and how old the oldest payment was that
-is missing.
+Prints what the backup costs, how long a payment waits until it is backed up, and how long the restore took until the
+first payment.
 
 With a number of transfers it instead restores a ledger that has them. The last half million are in the log behind the
 snapshot, as much as a node lets come together.
 """
 
 import argparse
-import asyncio
-import itertools
-import sys
 import time
 from pathlib import Path
+from statistics import median, stdev
 from tempfile import TemporaryDirectory
 from typing import Final
 
 import msgspec
 
-from bench.cluster import processor_s
+from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.large_books import CLUSTER, LargeBooks
-from raftpay.client import AsyncClient, Client
+from raftpay.client import Client
 from raftpay.config import load, render_local
-from raftpay.ledger import Account, Transfer, TransferRecord
+from raftpay.ledger import Account, Transfer
+from raftpay.ledger.logged import read_command
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.ledger.window import WindowSizes
+from raftpay.ops.bench.loads import Load, Payers, run_load
+from raftpay.ops.bench.record import Record
 from raftpay.ops.local import LocalCluster
 from raftpay.ops.ports import free_pairs
 from raftpay.raft.entries import REGULAR
@@ -39,49 +40,50 @@ from raftpay.storage.journal import Entry
 from raftpay.storage.records import cluster_hash
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotStore, Written
 
-SECONDS: Final = 10.0
-CONNECTIONS: Final = 8
-BATCH: Final = 100
+LOAD: Final = Load("shops", "batches of 100", payers=8, batch=100)
+RATE: Final = 20_000
+TURNS: Final = 10
+TURN_S: Final = 1.0
 # Of large books.
-ACCOUNTS: Final = 100_000
+MANY_ACCOUNTS: Final = 100_000
 LOG_TRANSFERS: Final = 500_000
 
 
-async def pay(addresses: list[str]) -> list[tuple[float, str]]:
-    """Pay for a while. Returns the last transfer of each batch, and when it was acknowledged."""
-    acknowledged = []
-    end_s = time.monotonic() + SECONDS
-    async with AsyncClient(addresses, deadline_s=30) as client:
-        await client.create_accounts([Account(f"a{n}", "EUR") for n in range(BATCH + 1)])
-
-        async def payer(number: int) -> None:
-            for batch in itertools.count():
-                ids = [f"t{number}-{batch}-{n}" for n in range(BATCH)]
-                await client.create_transfers([Transfer(id_, f"a{n}", f"a{n + 1}", 1) for n, id_ in enumerate(ids)])
-                acknowledged.append((time.monotonic(), ids[-1]))
-                if time.monotonic() > end_s:
-                    return
-
-        await asyncio.gather(*map(payer, range(CONNECTIONS)))
-    return acknowledged
+def pay(cluster: LocalCluster, seconds: float, calls_per_s: float | None) -> Record:
+    payers = Payers(place_of(cluster), LOAD, ACCOUNTS, seconds=seconds, calls_per_s=calls_per_s)
+    return run_load(payers.run(), is_paced=calls_per_s is not None)
 
 
-def run(folder: Path, settings: str) -> tuple[str, list[tuple[float, str]], float]:
-    """Pay in a new cluster, and kill all of its nodes at once. Returns its id, what was acknowledged, and the processor
-    time of all nodes in seconds.
-    """
-    with LocalCluster(folder, settings=settings) as cluster:
-        cluster.wait_ready()
-        # Unlike rates, this says what a backup costs on a machine that is busy with something else too.
-        before_s = sum(processor_s(cluster, name) for name in cluster.names)
-        acknowledged = asyncio.run(pay(cluster.addresses))
-        used_s = sum(processor_s(cluster, name) for name in cluster.names) - before_s
-        cluster.kill_all()
-    return cluster.config.cluster_id, acknowledged, used_s
+def in_turns(*clusters: LocalCluster, calls_per_s: float | None) -> list[list[Record]]:
+    """For each cluster, what it did in each turn. Short turns, because machines drift."""
+    records: dict[LocalCluster, list[Record]] = {cluster: [] for cluster in clusters}
+    for turn in range(TURNS):
+        for cluster in reversed(clusters) if turn % 2 else clusters:
+            records[cluster].append(pay(cluster, TURN_S, calls_per_s))
+    return list(records.values())
 
 
-def first_payment(folder: Path, cluster_id: str, target: Path, ids: list[str]) -> list[TransferRecord | None]:
-    """Restore, start the nodes, open the books, and pay. Returns what there is of the ids."""
+def print_cost(what: str, without: list[float], with_backup: list[float]) -> None:
+    changes = [after / before - 1 for before, after in zip(without, with_backup, strict=True)]
+    print(
+        f"{what}: {median(without):,.1f} without a backup, {median(with_backup):,.1f} with it; turn by turn "
+        f"{median(changes):+.0%}, give or take {stdev(changes) / len(changes) ** 0.5:.0%}"
+    )
+
+
+def exposures_s(target: Path, cluster_id: str, since_ns: int) -> list[float]:
+    """For each later command, the time from its proposal until it was in the backup: it could have been lost."""
+    backups, found = Backups(FolderStore(target)), dict[int, float]()
+    for block in sorted(backups.history(cluster_id).blocks, key=lambda block: block.time_ns):
+        stored_ns = (target / block.name).stat().st_ctime_ns
+        for entry in backups.read(block)[0]:
+            if entry.payload[:1] == REGULAR and (time_ns := read_command(entry.payload[1:]).time) > since_ns:
+                found.setdefault(entry.index, (stored_ns - time_ns) / 1e9)
+    return list(found.values())
+
+
+def first_payment(folder: Path, cluster_id: str, target: Path) -> None:
+    """Restore, start the nodes, open the books, and pay."""
     started_s = time.monotonic()
     restored = folder / "restored"
     restored.mkdir()
@@ -96,13 +98,12 @@ def first_payment(folder: Path, cluster_id: str, target: Path, ids: list[str]) -
         client.create_accounts([Account("first", "EUR"), Account("second", "EUR")])
         client.create_transfers([Transfer("first", "first", "second", 1)])
         paid_s = time.monotonic() - started_s
-        sys.stdout.write(f"restored in {filled_s:.1f} s, first payment {paid_s:.1f} s after the restore began\n")
-        return [client.lookup_transfers([id_])[0] for id_ in ids]
+        print(f"restored in {filled_s:.1f} s, first payment {paid_s:.1f} s after the restore began")
 
 
 def back_up_large(folder: Path, target: Path, transfers: int) -> None:
     """A backup of large books, as a node would have shipped it."""
-    books = LargeBooks(folder, ACCOUNTS, transfers - LOG_TRANSFERS)
+    books = LargeBooks(folder, MANY_ACCOUNTS, transfers - LOG_TRANSFERS)
     backups, disk, written = Backups(FolderStore(target)), books.archive.disk, Written()
     image = Machine(books.ledger, books.archive).image()
     header = SnapshotHeader(cluster_hash(CLUSTER), 1, 1, b"", list(image.files))
@@ -128,18 +129,19 @@ def back_up_large(folder: Path, target: Path, transfers: int) -> None:
 def report(folder: Path) -> None:
     target = folder / "target"
     target.mkdir()
-    _, without, without_s = run(folder / "without", "")
-    cluster_id, acknowledged, with_s = run(folder / "with", f'[backup]\ntarget = "{target.as_uri()}"\n')
-    found = first_payment(folder, cluster_id, target, [id_ for _, id_ in acknowledged])
-    missing = [at for (at, _), record in zip(acknowledged, found, strict=True) if record is None]
-    oldest_s = max(at for at, _ in acknowledged) - min(missing) if missing else 0.0
-    for what, batches, used_s in (("without", without, without_s), ("with", acknowledged, with_s)):
-        count = len(batches) * BATCH
-        sys.stdout.write(f"{what} a backup: {count / SECONDS:,.0f} transfers/s, {used_s / count * 1e6:.1f} us each\n")
-    sys.stdout.write(
-        f"all disks lost: {len(acknowledged) * BATCH:,} transfers acknowledged, {len(missing) * BATCH:,} missing, the "
-        f"oldest {oldest_s:.1f} s before the end\n"
-    )
+    with (
+        loaded_cluster(folder / "without") as without,
+        loaded_cluster(folder / "with", settings=f'[backup]\ntarget = "{target.as_uri()}"\n') as cluster,
+    ):
+        since_ns, cluster_id = time.time_ns(), cluster.config.cluster_id
+        paced = in_turns(without, cluster, calls_per_s=RATE / LOAD.batch)
+        print_cost(f"p50 in ms at {RATE:,}/s", *([turn.latency_ms.p50 or 0 for turn in turns] for turns in paced))
+        found = exposures_s(target, cluster_id, since_ns)
+        print(f"a payment is in the backup after {median(found):.2f} s, at the latest after {max(found):.2f} s")
+        fastest = in_turns(without, cluster, calls_per_s=None)
+        print_cost("transfers/s at most", *([turn.rate for turn in turns] for turns in fastest))
+        cluster.kill_all()
+    first_payment(folder, cluster_id, target)
 
 
 def main() -> None:
@@ -154,7 +156,7 @@ def main() -> None:
         else:
             (Path(made) / "target").mkdir()
             back_up_large(Path(made) / "books", Path(made) / "target", transfers)
-            first_payment(Path(made), CLUSTER, Path(made) / "target", [])
+            first_payment(Path(made), CLUSTER, Path(made) / "target")
 
 
 if __name__ == "__main__":

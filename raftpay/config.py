@@ -108,12 +108,14 @@ class BackupConfig:
     keep_days: remove what is older; None: keep everything.
     lease_s: stop acknowledging if the target has not answered for so long, because another cluster may have taken over;
         None: never.
+    interval_s: between two parts of the log.
     """
 
     target: str
     key: Path | None = None
     keep_days: int | None = None
     lease_s: float | None = dataclasses.field(default=None, metadata={"low": 2.0, "high": 3600.0})
+    interval_s: float = dataclasses.field(default=0.5, metadata={"low": 0.02, "high": 2.0})
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,13 +382,12 @@ def _tls(reader: _Reader, document: Mapping[str, object]) -> TlsConfig:
 
 def _backup(reader: _Reader, document: Mapping[str, object]) -> BackupConfig:
     table = reader.table("backup", document)
-    reader.check_keys("backup", table, ("target", "key", "keep", "lease_s"))
-    lease_s = None
-    if "lease_s" in table:
-        lease_s = reader.number("backup", BackupConfig.__dataclass_fields__["lease_s"], table["lease_s"])
+    names, fields = ("lease_s", "interval_s"), BackupConfig.__dataclass_fields__
+    reader.check_keys("backup", table, ("target", "key", "keep", *names))
+    times = {name: reader.number("backup", fields[name], table[name]) for name in names if name in table}
     keep = reader.text("backup", "keep", table, form=DAYS, expected=DAYS_FORM) if "keep" in table else None
     keep_days = None if keep is None else int(keep[:-1])
-    return BackupConfig(*_place(reader, "backup", "target", table), keep_days, lease_s)
+    return BackupConfig(*_place(reader, "backup", "target", table), keep_days, **times)
 
 
 def _standby(reader: _Reader, document: Mapping[str, object]) -> StandbyConfig:

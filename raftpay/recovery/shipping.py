@@ -1,4 +1,4 @@
-"""Continuous backup: one follower ships what has been committed, about every second, and now and then a snapshot.
+"""Continuous backup: one follower ships what has been committed, twice a second, and now and then a snapshot.
 
 Payments never wait for it. If the place of the backups is slow, full or not there, the log waits in the journal, and
 `raftpay status` warns. What the journal has compacted meanwhile is in the next snapshot, which is shipped as well.
@@ -25,7 +25,6 @@ from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")
 
-_INTERVAL_S: Final = 1.0
 # Between two states, at most: a restore has to apply the log after the newest one. It applies this much in some five
 # seconds; but a snapshot may be as large as all accounts, and is not shipped again for less log than that.
 _STATE_INTERVAL_S: Final = 600.0
@@ -140,7 +139,7 @@ class Shipping:
         return min({self._name, *up} - {raft.leader}) == self._name
 
     async def _repeat(self, lane: Lane, ship: Callable[[Backups, bool], Awaitable[None]]) -> None:
-        """Ship about every second while this node is chosen."""
+        """Ship again and again while this node is chosen."""
         backups: Backups | None = None
         try:
             while True:
@@ -161,7 +160,7 @@ class Shipping:
                         target = self._config.target
                         log_line(logger, logging.WARNING, "the backup stands still", target=target, error=str(error))
                     backups, lane.problem = None, str(error)
-                await rest(_INTERVAL_S, self._is_awaited)
+                await rest(self._config.interval_s, self._is_awaited)
         except Exception as error:
             # A bug of ours: the backup ends, payments go on, and `status` warns.
             lane.problem = f"this node has given it up: {error!r}. Restart it"
@@ -234,7 +233,7 @@ class Shipping:
                 raise
         index, digest = self._replica.raft.applied_index, await self._digest()
         while self._next <= index:
-            await pause(_INTERVAL_S)
+            await pause(self._config.interval_s)
         reach = 1 if snapshot is None else snapshot.index + 1
         if self._gap > reach:
             # Meanwhile the journal was compacted before its entries were shipped: only a newer snapshot is of use.

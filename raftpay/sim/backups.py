@@ -56,6 +56,8 @@ FAIR_TO_STANDBYS: Final = 8
 LEASE_S: Final = 6.0
 # A request that its sender has given up may still take effect within this time.
 LATE_S: Final = 3.0
+# Longer than usual, so that the log is often compacted before it is shipped.
+INTERVAL_S: Final = 1.0
 PLACE: Final = "file:///sim"
 FOLLOWS: Final = StandbyConfig(PLACE)
 
@@ -214,7 +216,7 @@ class Vault:
     def ship(self, life: Life, host: Host) -> None:
         """A node that has started backs up what is committed, if it is the one to do it, and looks for an heir."""
         if self.is_used:
-            config = BackupConfig(PLACE, lease_s=self.lease_s)
+            config = BackupConfig(PLACE, lease_s=self.lease_s, interval_s=INTERVAL_S)
             _SimShipping(life, host, self.way, config, self._shipped)
             life.service.group_commit.may_acknowledge = _SimFence(life, host, self.way, config).may_acknowledge
 

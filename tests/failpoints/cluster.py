@@ -106,7 +106,7 @@ class FailpointCluster:
         path = folder / "cluster.toml"
         self.backup = folder / "backup"
         self.backup.mkdir()
-        settings = f'[backup]\ntarget = "{self.backup.as_uri()}"\n'
+        settings = f'[backup]\ntarget = "{self.backup.as_uri()}"\ninterval_s = 0.05\n'
         path.write_text(render_local(cluster_id="failpoints", ports=free_pairs(3)) + settings)
         self.config = load(path)
         self.addresses = {name: node.client for name, node in self.config.nodes.items()}

@@ -43,9 +43,8 @@ def main() -> None:
         if importlib.util.find_spec(module) is not None:
             importlib.import_module(module)
     directory_module.RealDisk = store_module.RealDisk = WatchedDisk
-    # All ship at once, also the one that is to end, and often.
+    # All ship at once, also the one that is to end.
     shipping_module.Shipping._is_chosen = lambda self: self._replica.raft.founding_id != 0
-    shipping_module._INTERVAL_S = 0.05
     run_module.Node = SmallNode
     for _ in sys.stdin:
         launcher = os.getpid()

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -14,6 +15,11 @@ from raftpay.node import Node
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
 
 DEADLINE_S = 20.0
+
+
+def backup_to(folder: Path) -> str:
+    """The section of a cluster file, with little time between two writes."""
+    return f'[backup]\ntarget = "{folder.as_uri()}"\ninterval_s = 0.02\n'
 
 
 def run_scenario(scenario: Callable[[], Coroutine[None, None, None]]) -> None:

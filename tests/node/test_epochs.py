@@ -12,20 +12,15 @@ from raftpay.config import parse
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.ledger.window import WindowSizes
 from raftpay.ops.ports import free_ports
-from raftpay.recovery import shipping, succession
+from raftpay.recovery import succession
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.heirs import Succession
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.store import FolderStore
-from tests.node.cluster import STEADY, Cluster, cluster_text, run_scenario, until
+from tests.node.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 HOUR_NS = 3600 * 10**9
-
-
-@pytest.fixture(autouse=True)
-def in_quick_succession(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shipping, "_INTERVAL_S", 0.02)
 
 
 @pytest.fixture
@@ -62,7 +57,7 @@ def test_restored_books_are_closed_until_somebody_opens_them(
         return time.time_ns() + HOUR_NS
 
     async def scenario() -> None:
-        async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\n') as old:
+        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
             leader = await old.leader()
             client = await old.client(leader)
             await client.create_accounts("alice", "bob")
@@ -131,7 +126,7 @@ def test_restored_books_are_closed_until_somebody_opens_them(
 def test_only_one_cluster_can_go_on_with_books_that_were_backed_up(
     run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings = f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\n'
+    settings = f"{STEADY}{backup_to(target)}"
 
     async def scenario() -> None:
         backups = Backups(FolderStore(target))

@@ -17,16 +17,11 @@ from raftpay.recovery.backups import Backups, History
 from raftpay.recovery.rebuilding import rebuilt
 from raftpay.recovery.shipping import Shipping
 from raftpay.recovery.store import FolderStore
-from tests.node.cluster import STEADY, Client, Cluster, run_scenario, until
+from tests.node.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
 from tests.node.test_scrubbing import IDLE, begin, bytes_of, flip
 from tests.node.test_sealing import SIZES, sealed
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
-
-
-@pytest.fixture(autouse=True)
-def in_quick_succession(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shipping, "_INTERVAL_S", 0.02)
 
 
 async def pay(client: Client, *ids: str) -> None:
@@ -49,7 +44,7 @@ def test_what_is_paid_is_in_the_backup_whoever_ships_it(run_cluster: RunCluster,
         return backups.history("test")
 
     async def scenario() -> None:
-        async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\n') as cluster:
+        async with run_cluster(f"{STEADY}{backup_to(target)}") as cluster:
             leader = await cluster.leader()
             followers = await cluster.followers()
             client = await cluster.client(leader)
@@ -88,7 +83,7 @@ def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_books
     settings = "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n[journal]\nsegment_bytes = 1048576\n"
 
     async def scenario() -> None:
-        async with run_cluster(f'{STEADY}{settings}[backup]\ntarget = "{target.as_uri()}"\n') as cluster:
+        async with run_cluster(f"{STEADY}{settings}{backup_to(target)}") as cluster:
             leader = await cluster.leader()
             client = await cluster.client(leader)
             await client.create_accounts("alice", "bob")
@@ -117,7 +112,7 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
     target, away = tmp_path / "target", tmp_path / "away"
     away.mkdir()
     backups = Backups(FolderStore(target))
-    settings = f'{IDLE}[backup]\ntarget = "{target.as_uri()}"\n'
+    settings = f"{IDLE}{backup_to(target)}"
 
     async def scenario() -> None:
         async with run_cluster(settings, start=False) as cluster:
@@ -172,7 +167,7 @@ def test_two_nodes_that_ship_to_an_unreliable_store_make_a_right_backup(
     monkeypatch.setattr(Shipping, "_is_chosen", lambda self: self._replica.raft.leader not in (None, self._name))
 
     async def scenario() -> None:
-        async with run_cluster(f'{STEADY}[backup]\ntarget = "{tmp_path.as_uri()}"\n') as cluster:
+        async with run_cluster(f"{STEADY}{backup_to(tmp_path)}") as cluster:
             leader = await cluster.leader()
             client = await cluster.client(leader)
             await client.create_accounts("alice", "bob")

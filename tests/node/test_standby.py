@@ -14,10 +14,10 @@ from raftpay.node import Node
 from raftpay.recovery import following, succession
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.store import FolderStore
-from tests.node.cluster import STEADY, Client, Cluster, run_scenario, until
-from tests.node.test_epochs import RunCluster, in_quick_succession, restored, running, target
+from tests.node.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
+from tests.node.test_epochs import RunCluster, restored, running, target
 
-__all__ = ["in_quick_succession", "target"]
+__all__ = ["target"]
 
 # The first cluster, a client of its leader, and the standby.
 Both = Callable[[], AbstractAsyncContextManager[tuple[Cluster, Client, Cluster]]]
@@ -34,7 +34,7 @@ def both(run_cluster: RunCluster, target: Path, tmp_path: Path) -> Both:
     @asynccontextmanager
     async def run() -> AsyncIterator[tuple[Cluster, Client, Cluster]]:
         backups = Backups(FolderStore(target))
-        async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\n') as old:
+        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
             leader = await old.leader()
             client = await old.client(leader)
             await client.create_accounts("alice", "bob")
@@ -291,7 +291,7 @@ def test_with_a_lease_a_node_leads_that_reaches_the_backup(run_cluster: RunClust
         raise StorageError("no route to the target")
 
     async def scenario() -> None:
-        async with run_cluster(f'{STEADY}[backup]\ntarget = "{target.as_uri()}"\nlease_s = 2\n') as cluster:
+        async with run_cluster(f"{STEADY}{backup_to(target)}lease_s = 2\n") as cluster:
             first = await cluster.leader()
             assert first.fence is not None
             await until(first.fence.may_acknowledge)
