@@ -93,8 +93,10 @@ class SimCluster:
 
     def unmended(self) -> list[str]:
         """What scrubbing still has to repair, and which nodes have not yet noticed that their books are wrong."""
-        lives = [(member.name, member.life) for member in self.members if member.is_scrubbed]
-        return [f"{member.name}: a balance in its memory" for member in self.members if is_altered(member)] + [
+        # A node that was removed hears of no other books, and gets no copies.
+        present = self.present()
+        lives = [(member.name, member.life) for member in present if member.is_scrubbed]
+        return [f"{member.name}: a balance in its memory" for member in present if is_altered(member)] + [
             f"{name}: {', '.join(damaged)}"
             for name, life in lives
             if life is not None and life.is_open and (damaged := life.replica.scrubbing.unmended())
