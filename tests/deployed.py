@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 from raftpay.client import Client
@@ -108,28 +108,31 @@ def run(folder: Path, nodes: Nodes, hosts: Hosts | None) -> None:
         next(pay)
 
 
+@contextmanager
+def deployed(folder: Path, hosts: Hosts | None) -> Iterator[Nodes]:
+    """The nodes of a new cluster, each with its own copy of the files. The operator's are in `pay`."""
+    names, ports = (LOOPBACK, free_ports(2)) if hosts is None else (HOSTS, (PEER_PORT, CLIENT_PORT))
+    nodes: Nodes = {}
+    try:
+        for name, path in make_cluster(folder / "pay", "pay", names, peer_port=ports[0], client_port=ports[1]).items():
+            copy = shutil.copytree(path, folder / HOSTS[name])
+            command = [sys.executable, "-m", "raftpay_cli", "node", "run", "--config", f"{copy}/cluster.toml"]
+            on_host = command if hosts is None else hosts.command(HOSTS[name], command)
+            with (folder / f"{name}.log").open("wb") as log:
+                nodes[name] = subprocess.Popen([*on_host, "--name", name], stdin=subprocess.DEVNULL, stderr=log)
+        yield nodes
+    finally:
+        for node in nodes.values():
+            node.kill()
+            node.wait()
+
+
 def main() -> None:
     folder, is_inside = Path(sys.argv[1]), "inside" in sys.argv
     if not is_inside and are_permitted():
         sys.exit(subprocess.run(command_inside("tests.deployed", str(folder), "inside"), check=False).returncode)
-    peer_port, client_port = (PEER_PORT, CLIENT_PORT) if is_inside else free_ports(2)
-    made = make_cluster(
-        folder / "pay", "pay", HOSTS if is_inside else LOOPBACK, peer_port=peer_port, client_port=client_port
-    )
-    nodes: Nodes = {}
-    with Hosts(list(HOSTS.values()), folder) if is_inside else nullcontext() as hosts:
-        try:
-            for name, path in made.items():
-                copy = shutil.copytree(path, folder / HOSTS[name])
-                command = [sys.executable, "-m", "raftpay_cli", "node", "run", "--config", f"{copy}/cluster.toml"]
-                on_host = command if hosts is None else hosts.command(HOSTS[name], command)
-                with (folder / f"{name}.log").open("wb") as log:
-                    nodes[name] = subprocess.Popen([*on_host, "--name", name], stdin=subprocess.DEVNULL, stderr=log)
-            run(folder, nodes, hosts)
-        finally:
-            for node in nodes.values():
-                node.kill()
-                node.wait()
+    with Hosts(list(HOSTS.values()), folder) if is_inside else nullcontext() as hosts, deployed(folder, hosts) as nodes:
+        run(folder, nodes, hosts)
 
 
 if __name__ == "__main__":
