@@ -124,7 +124,7 @@ REMOVALS: Final = (
         "seed 20000, seed 580",
         "a start relies on marks that the killed process before it has not fsynced",
         (Edit("marks.store_durably() scan.finish_reset()", "scan.finish_reset()"),),
-        faults=("torn", "exile"),
+        faults=("torn",),
     ),
     Removal(
         "compaction-in-marks",

@@ -141,6 +141,7 @@ REMOVALS: Final = (
         "S15",
         "a read joins the round that is under way in its node",
         (Instead(LinearizableReads.submit, join_round),),
+        faults=("delay",),
     ),
     Removal(
         "follower-asks",
