@@ -12,7 +12,8 @@ from typing import Final
 from raftpay.sim.node import SimNode
 
 # Without other faults, no node answers from wrong books for longer. Time in which nobody is answered does not count:
-# nobody pays, or the leader is in doubt because the correct, up-to-date nodes are not a majority.
+# nobody pays, or the leader is in doubt because the correct, up-to-date nodes are not a majority. Nor does time in
+# which the node is behind: it has no new entry to compare at.
 NOTICED_S: Final = 2.5
 # How often to check whether anybody was answered: as often as payers start something.
 LOOK_S: Final = 0.25
@@ -41,7 +42,7 @@ def alter(member: SimNode, rng: random.Random, struck: Counter[tuple[str, str]],
         is_alone = struck.total() == before + 1 and not under_way
         if member.life is not life or not is_altered(member) or not is_alone:
             return
-        if history.floor > floor:
+        if history.floor > floor and life.replica.ledger.time >= floor:
             answered_s += LOOK_S
         if answered_s >= NOTICED_S:
             raise member.world.invariants.trace.violated(
