@@ -176,7 +176,7 @@ def _closed(leader: NodeStatus) -> Text:
 def _old_backup(name: str, shipping: ShippingInfo) -> Iterator[Text]:
     if shipping.behind_s > BACKUP_WARNING_S:
         why = shipping.problem or "the target is too slow, or does not answer"
-        told = f"{name}: the backup stands still since {duration(shipping.behind_s)}: {why}"
+        told = f"{name}: the backup has stood still for {duration(shipping.behind_s)}: {why}"
         yield Text(told, style="bold red")
 
 

@@ -67,7 +67,7 @@ def told(*found: NodeStatus, leader: NodeStatus | None = None, config: Path = Pa
         ([status("n1", certificate_expires_s=time.time() - 5)], "has expired: no node will connect to it again"),
         (
             [status("n1", shipping=ShippingInfo(True, 90.0, "there is no folder /mnt/backup"))],
-            "n1: the backup stands still since 1 min: there is no folder /mnt/backup",
+            "n1: the backup has stood still for 1 min: there is no folder /mnt/backup",
         ),
         (
             [status("n1", shipping=ShippingInfo(False, 0.0, "")), status("n2")],
