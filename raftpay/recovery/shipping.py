@@ -36,6 +36,8 @@ _SHORT_BLOCKS_MIN: Final = 16
 _SHORT_BLOCKS_MAX: Final = 60
 _SHORT_BYTES_MAX: Final = 4 << 20
 _EXPIRE_INTERVAL_S: Final = 86_400.0
+# Longer than a follower that is well ever lags.
+_STUCK_S: Final = 3.0
 
 _STEP_S: Final = 0.05
 
@@ -91,6 +93,7 @@ class Shipping:
         if nothing is missing.
     _short: the entries in short blocks, which are yet to be written as one.
     _log_bytes: shipped since the last snapshot. _state_due_s: when to ship the next one however short the log.
+    _committed: on a leader, its term, an index that the follower is to reach, and since when that is committed.
     _expire_due_s: when to remove again what need not be kept.
     """
 
@@ -101,6 +104,7 @@ class Shipping:
         self._now_s = asyncio.get_running_loop().time
         self._next, self._log_bytes, self._state_due_s, self._expire_due_s = 0, 0, 0.0, 0.0
         self._gap = 0
+        self._committed = 0, 0, 0.0
         self._short: list[Sequence[Entry]] = []
         # A long snapshot must not hold up the log.
         self._log, self._states = Lane(replica, threads), Lane(replica, threads)
@@ -127,16 +131,31 @@ class Shipping:
         self._states.leave()
 
     def _is_chosen(self) -> bool:
-        """The first by name of the followers that are up. If two nodes see that differently, both ship the same."""
+        """The first by name of the followers that are up, and the leader if that one does not keep up. If two nodes see
+        that differently, both ship the same.
+        """
         raft = self._replica.raft
         epoch = self._replica.machine.epoch
         if not (epoch.is_open or epoch.heir):
             # Nothing is entered here but what another backup has.
             return False
-        if not raft.is_voter or raft.leader in (None, self._name):
+        if not raft.is_voter or raft.leader is None:
             return False
-        up = [peer.name for peer in raft.peers() if peer.is_voter and peer.is_connected]
+        up = {peer.name: peer.match_index for peer in raft.peers() if peer.is_voter and peer.is_connected}
+        if raft.leader == self._name:
+            return bool(up) and self._is_stuck(up[min(up)] or 0)
         return min({self._name, *up} - {raft.leader}) == self._name
+
+    def _is_stuck(self, match_index: int) -> bool:
+        """Whether the follower that is to ship lacks what was committed seconds ago. With a full disk, or while it
+        fetches a snapshot, it ships all that it has, and nothing seems to be wrong.
+        """
+        raft, now_s = self._replica.raft, self._now_s()
+        term, index, since_s = self._committed
+        if term == raft.term and match_index < index:
+            return now_s - since_s > _STUCK_S
+        self._committed = raft.term, raft.commit_index, now_s
+        return False
 
     async def _repeat(self, lane: Lane, ship: Callable[[Backups, bool], Awaitable[None]]) -> None:
         """Ship again and again while this node is chosen."""

@@ -74,6 +74,33 @@ def test_what_is_paid_is_in_the_backup_whoever_ships_it(run_cluster: RunCluster,
     run_scenario(scenario)
 
 
+def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
+    run_cluster: RunCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shipping, "_STUCK_S", 0.2)
+    backups = Backups(FolderStore(tmp_path))
+
+    def full(*_: object) -> None:
+        raise DiskFullError("no room")
+
+    async def scenario() -> None:
+        async with run_cluster(f"{STEADY}{backup_to(tmp_path)}") as cluster:
+            leader = await cluster.leader()
+            chosen = min(await cluster.followers(), key=lambda node: node.name)
+            client = await cluster.client(leader)
+            await client.create_accounts("alice", "bob")
+            await until(lambda: backups.states() and [*filter(ships, cluster.nodes.values())] == [chosen])
+
+            with monkeypatch.context() as patch:
+                patch.setattr(chosen.replica.journal, "append", full)
+                await pay(client, "t1")
+                await until(lambda: backups.history("test").end >= leader.raft.applied_index)
+
+            await until(lambda: not ships(leader))
+
+    run_scenario(scenario)
+
+
 def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_books(
     run_cluster: RunCluster, tmp_path: Path
 ) -> None:
