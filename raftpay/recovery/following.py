@@ -90,9 +90,9 @@ class Following:
         return FollowingInfo(self._config.source, self._replica.machine.epoch.index, self._time_ns, problem)
 
     def _has_taken_over(self) -> bool:
-        """An empty disk has open books too, until it gets those of the others."""
+        """Also if another has since. An empty disk has open books too, until it gets those of the others."""
         epoch = self._replica.machine.epoch
-        return epoch.is_open and epoch.origin is not None
+        return epoch.heir != 0 or (epoch.is_open and epoch.origin is not None)
 
     async def stop(self) -> None:
         self._task.cancel()

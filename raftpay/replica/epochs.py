@@ -107,7 +107,7 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
 
 def _follow(epoch: Epoch, index: int, payload: bytes) -> tuple[Epoch, bytes | None]:
     """The entry does here what it did in the log that it comes from."""
-    if epoch.is_open or epoch.origin is None or index != epoch.index + 1:
+    if epoch.is_open or epoch.heir or epoch.origin is None or index != epoch.index + 1:
         return epoch, None
     origin, command = advance(epoch.origin, payload[1:]) if payload[:1] == REGULAR else (epoch.origin, None)
     return replace(epoch, origin=origin, index=index), command

@@ -18,6 +18,7 @@ from raftpay.service.reads import LinearizableReads
 from raftpay.service.requests import check_act
 
 _DUE_MAX: Final = 1000
+_ENDED: Final = "another cluster goes on with these books: opened here too, there would be two ledgers"
 
 
 def described(epoch: Epoch) -> EpochInfo:
@@ -89,7 +90,7 @@ class Openings:
             raise NotLeaderError(self._raft.leader)
         epoch = self._machine.epoch
         if epoch.heir:
-            raise ProtocolError("another cluster goes on with these books: opened here too, there would be two ledgers")
+            raise ProtocolError(_ENDED)
         if self._config.standby is not None and not epoch.is_open:
             raise ProtocolError("these books follow those of a cluster that may be alive: see `raftpay standby`")
 
@@ -103,6 +104,9 @@ class Openings:
         epoch, own = self._machine.epoch, self._raft.founding_id
         if epoch.is_open:
             call.answer((self._ledger.time, 0))
+            return
+        if epoch.heir:
+            call.refuse(INVALID, _ENDED)
             return
         # Recorded also on clusters without TLS, where it is the only act: it decides what everybody owns.
         act = Act(call.caller.name, f"open epoch {epoch.number}")

@@ -317,3 +317,18 @@ def test_a_standby_does_not_begin_empty(run_cluster: RunCluster, target: Path) -
             assert (code, "`raftpay restore`" in message) == ("invalid", True)
 
     run_scenario(scenario)
+
+
+def test_a_standby_that_was_replaced_in_turn_does_not_take_over_again(both: Both) -> None:
+    async def scenario() -> None:
+        async with both() as (_, _, standby):
+            heir = await standby.leader()
+            client = await standby.client(heir)
+            await take_over(client)
+            heir.service.group_commit.end(7)
+            await until(lambda: heir.replica.machine.epoch.heir)
+
+            assert (await client.refusal("take_over"))[0] == "invalid"
+            assert heir.service.overview.following() is None
+
+    run_scenario(scenario)

@@ -22,7 +22,7 @@ REMOVALS: Final = (
         "standby-without-books",
         "standby",
         "a standby's node with an empty disk takes its books for open ones, and never follows",
-        (Edit("return epoch.is_open and epoch.origin is not None", "return epoch.is_open"),),
+        (Edit("epoch.is_open and epoch.origin is not None", "epoch.is_open"),),
         first=93,
     ),
     Removal(
