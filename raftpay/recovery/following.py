@@ -133,16 +133,19 @@ class Following:
         # Event loops read the clock once a turn, so a lease may end a moment late.
         if accepts_loss and self._complete_s > self._claimed_s + self._lease_s * _CLOCK_RATE_MAX + _CLOSING_S_MAX:
             return
-        raise OutcomeUnknown("the other cluster was told to close its books, and its last entries have not arrived yet")
+        why = self._problem or "its last entries have not arrived yet"
+        raise OutcomeUnknown(f"the other cluster was told to close its books, and {why}")
 
     def _objection(self, *, accepts_loss: bool) -> str:
         """Why this standby must not take over now, or ""."""
         age_s = self._age_s()
         if self._has_gap:
             return f"this standby lacks payments that are in the backup: {self._problem}"
-        if accepts_loss or not (self._problem or age_s > _AGE_S_MAX):
+        if self._problem:
+            return f"this standby could close the other cluster's books, but not open its own: {self._problem}"
+        if accepts_loss or age_s <= _AGE_S_MAX:
             return ""
-        why = self._problem or (f"it is {age_s:.0f} s behind" if self._time_ns else "it has just begun to follow")
+        why = f"it is {age_s:.0f} s behind" if self._time_ns else "it has just begun to follow"
         return f"this standby is not close enough to take over without a long pause: {why}"
 
     def _age_s(self) -> float:

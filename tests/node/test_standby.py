@@ -332,3 +332,21 @@ def test_a_standby_that_was_replaced_in_turn_does_not_take_over_again(both: Both
             assert heir.service.overview.following() is None
 
     run_scenario(scenario)
+
+
+def test_a_standby_that_cannot_read_on_does_not_end_the_cluster_that_it_follows(
+    both: Both, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def scenario() -> None:
+        async with both() as (_, client, standby):
+            heir = await standby.leader()
+            monkeypatch.setattr(following, "is_known", lambda *_: False)
+            await pay(client, "t1")
+            await until(lambda: heir.service.overview.following().problem)
+
+            code, message = await (await standby.client(heir)).refusal("take_over", True)
+
+            assert (code, "upgrade all nodes of this standby" in message) == ("unavailable", True)
+            assert Backups(FolderStore(target)).history("test").heir == 0
+
+    run_scenario(scenario)
