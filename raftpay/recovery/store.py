@@ -104,9 +104,12 @@ class FolderStore:
         return self._disk.exists(name)
 
     def list(self, folder: str, *, after: str = "") -> dict[str, int]:
+        sizes = {}
         try:
-            with os.scandir(self._root / folder) as found:
-                return dict(sorted((entry.name, entry.stat().st_size) for entry in found if entry.name > after))
+            for name in sorted(name for name in os.listdir(self._root / folder) if name > after):
+                with suppress(FileNotFoundError):  # It has just expired.
+                    sizes[name] = os.stat(f"{self._root}/{folder}/{name}").st_size
+            return sizes
         except FileNotFoundError:
             self.check()
             return {}

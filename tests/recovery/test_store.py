@@ -110,3 +110,12 @@ def test_a_place_that_cannot_be_used_is_named(tmp_path: Path, bucket: str, monke
     monkeypatch.delenv("AWS_ALLOW_HTTP")
     with pytest.raises(StorageError, match="set AWS_ALLOW_HTTP=true if you trust the network"):
         open_store(bucket).has("log/1")
+
+
+def test_an_object_that_expires_during_a_listing_hides_no_other(tmp_path: Path) -> None:
+    store = open_store(tmp_path.as_uri())
+    store.put_new("log/2", b"two")
+    # Like it, this is listed and then not found.
+    (tmp_path / "log" / "1").symlink_to("gone")
+
+    assert store.list("log") == {"2": 3}
