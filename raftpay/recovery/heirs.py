@@ -3,7 +3,9 @@ heir. It lies in the backup of the other cluster.
 """
 
 from typing import Final
+from zlib import crc32
 
+from raftpay.errors import CorruptionError
 from raftpay.recovery.store import Store
 
 # In the names of objects.
@@ -18,12 +20,20 @@ class Succession:
 
     def claim(self, heir: int) -> None:
         """Make the cluster of that founding the heir if there is none."""
-        self._store.put_new(f"{self._folder}/heir", f"{heir:x}".encode())
+        self._store.put_new(f"{self._folder}/heir", _checked(f"{heir:x}".encode()))
 
     def heir(self) -> int:
-        """0 for none."""
+        """0 for none. Raises CorruptionError if there is one whose name cannot be read."""
         found = self._store.get(f"{self._folder}/heir")
-        return 0 if found is None else int(found, 16)
+        if found is None:
+            return 0
+        name = found.partition(b" ")[0]
+        if found != _checked(name):
+            raise CorruptionError(
+                f"{self._folder}/heir in the backup is damaged: it names the cluster that has taken over these books. "
+                "Stop their old nodes for good, then remove it, and restore with --founding"
+            )
+        return int(name, 16)
 
     def promise(self, lease_s: float) -> None:
         """Tell any heir how long a leader may go on without looking."""
@@ -33,3 +43,7 @@ class Succession:
         """The longest one promised; 0 for none."""
         names = self._store.list(self._folder, after=_LEASE)
         return max((float(name.removeprefix(_LEASE)) for name in names), default=0.0)
+
+
+def _checked(name: bytes) -> bytes:
+    return b"%s %08x" % (name, crc32(name))

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from raftpay.config import BackupConfig
-from raftpay.errors import NotCommitted, Rejected, StorageError
+from raftpay.errors import CorruptionError, NotCommitted, Rejected, StorageError
 from raftpay.log import log_line
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.heirs import Succession
@@ -125,6 +125,10 @@ class Fence:
         started_s, self._term = self._now_s(), self._raft.term
         try:
             heir = await self._lane.run(self._look)
+        except CorruptionError as error:
+            log_line(logger, logging.ERROR, "another cluster goes on with the books", error=str(error))
+            self._until_s = 0.0
+            return
         except StorageError:
             # `status` tells what is wrong, because the backup stands still too.
             if not self.may_acknowledge():

@@ -6,6 +6,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftpay.config import render_local
+from raftpay.errors import CorruptionError
 from raftpay.ops.ports import free_pairs
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.expiring import expire
@@ -52,3 +53,11 @@ def test_old_books_are_not_restored_unnoticed_if_the_heir_has_its_backup_elsewhe
     done = CliRunner().invoke(root, ["restore", "--from", tmp_path.as_uri(), "--config", str(config)])
 
     assert (done.exit_code, "add --founding 7" in done.stderr) == (ExitCode.REFUSED, True), done.output
+
+
+def test_a_flipped_bit_names_no_other_heir(backups: Backups, tmp_path: Path) -> None:
+    (path,) = tmp_path.glob("end-*/heir")
+    path.write_bytes(b"9" + path.read_bytes()[1:])
+
+    with pytest.raises(CorruptionError, match="heir in the backup is damaged"):
+        backups.history(CLUSTER)
