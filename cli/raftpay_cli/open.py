@@ -12,6 +12,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import duration, emit, facts, is_wanted, moment, say
 from raftpay_cli.settings import Settings
+from raftpay_cli.standby import DEADLINE_S_MIN
 
 _DUE_SHOWN = 20
 
@@ -34,7 +35,7 @@ def open(settings: Settings, yes: bool) -> int:
         if not yes and not is_wanted("Open the books?"):
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
-        client.open_books()
+        client.open_books(deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
         settings.settle("The books are open.")
     say("The books are open.")
     return ExitCode.OK

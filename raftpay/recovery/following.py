@@ -42,8 +42,6 @@ _AGE_S_MAX: Final = 15.0
 _SILENCE_S_MAX: Final = 60.0
 # A leader that reaches its backup closes its books within a second or two of being told.
 _CLOSING_S_MAX: Final = 3.0
-# Monotonic clocks of different machines.
-_CLOCK_RATE_MAX: Final = 1.05
 # Proposed before the event loop has another turn.
 _TURN_ENTRIES: Final = 32
 
@@ -131,7 +129,7 @@ class Following:
                 )
             self._claimed_s = self._now_s()
         # Event loops read the clock once a turn, so a lease may end a moment late.
-        if accepts_loss and self._complete_s > self._claimed_s + self._lease_s * _CLOCK_RATE_MAX + _CLOSING_S_MAX:
+        if accepts_loss and self._complete_s > self._claimed_s + self._lease_s + _CLOSING_S_MAX:
             return
         why = self._problem or "its last entries have not arrived yet"
         raise OutcomeUnknown(f"the other cluster was told to close its books, and {why}")

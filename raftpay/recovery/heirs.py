@@ -10,6 +10,8 @@ from raftpay.recovery.store import Store
 
 # In the names of objects.
 _LEASE: Final = "lease-"
+# Monotonic clocks of different machines.
+_CLOCK_RATE_MAX: Final = 1.05
 
 
 class Succession:
@@ -40,9 +42,9 @@ class Succession:
         self._store.put_new(f"{self._folder}/{_LEASE}{lease_s:g}", b"")
 
     def lease_s(self) -> float:
-        """The longest one promised; 0 for none."""
+        """The longest one promised, by any clock; 0 for none."""
         names = self._store.list(self._folder, after=_LEASE)
-        return max((float(name.removeprefix(_LEASE)) for name in names), default=0.0)
+        return _CLOCK_RATE_MAX * max((float(name.removeprefix(_LEASE)) for name in names), default=0.0)
 
 
 def _checked(name: bytes) -> bytes:

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final
 
 from raftpay.config import BackupConfig
-from raftpay.errors import CorruptionError, NotCommitted, Rejected, StorageError
+from raftpay.errors import CorruptionError, NotCommitted, OutcomeUnknown, Rejected, StorageError
 from raftpay.log import log_line
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.heirs import Succession
@@ -38,6 +38,7 @@ class Fence:
 
     end: closes the books for the heir of that founding.
     _until_s: until then it may acknowledge. Without a lease, until an heir is seen. _term: of the last look.
+    _claimed_s: since then this node knows that its own cluster is an heir.
     """
 
     def __init__(
@@ -54,7 +55,7 @@ class Fence:
         self._lease_s = config.lease_s or float("inf")
         self._now_s = asyncio.get_running_loop().time
         self._until_s = 0.0 if config.lease_s else self._lease_s
-        self._term = 0
+        self._term, self._claimed_s = 0, 0.0
         self._succession: Succession | None = None
         self._lane = Lane(replica, threads)
         self._task = asyncio.create_task(self._run())
@@ -65,11 +66,12 @@ class Fence:
     async def inherit(self) -> None:
         """Make this cluster the heir of the one whose books were restored here: somebody else may recover them too.
 
-        Raises NotCommitted if that one may be alive, or the target does not answer; Rejected if there is another heir.
+        Raises NotCommitted if that one may be alive, or the target does not answer; Rejected if there is another heir;
+        OutcomeUnknown until the lease of that one has ended: call it again.
         """
         own, origin_id = self._raft.founding_id, self._machine.epoch.origin_id
         try:
-            heir = await self._lane.run(partial(self._claim, origin_id, own))
+            heir, lease_s = await self._lane.run(partial(self._claim, origin_id, own))
         except StorageError as error:
             raise NotCommitted(
                 f"only the target of the backup says whether another cluster goes on with these books: {error}. If it "
@@ -86,17 +88,25 @@ class Fence:
                 "be two ledgers. If that one is gone for good, restore its backup; if you want these books all the "
                 "same, write another target into the cluster file, and restart the nodes"
             )
+        self._claimed_s = self._claimed_s or self._now_s()
+        if (left_s := self._claimed_s + lease_s - self._now_s()) > 0:
+            raise OutcomeUnknown(
+                "the cluster that these books come from was told to close its own. If it is cut off, it may take "
+                f"payments for another {left_s:.0f} s (lease_s): open these books then"
+            )
 
-    def _claim(self, origin_id: int, own: int) -> int:
-        """The heir of that founding, this cluster if there was none; 0 if that founding may be alive."""
+    def _claim(self, origin_id: int, own: int) -> tuple[int, float]:
+        """The heir of that founding, this cluster if there was none, 0 if that founding may be alive; and the longest
+        lease of its leaders.
+        """
         store = open_store(self._config.target)
         succession = Succession(store, self._cluster_id, origin_id)
         if not succession.heir():
             blocks = Backups(store).blocks(self._cluster_id, origin_id)
             if any(0 <= time.time_ns() - block.time_ns < _ALIVE_NS for block in blocks):
-                return 0
+                return 0, 0.0
             succession.claim(own)
-        return succession.heir()
+        return succession.heir(), succession.lease_s()
 
     async def stop(self) -> None:
         self._task.cancel()

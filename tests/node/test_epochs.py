@@ -141,7 +141,12 @@ def test_only_one_cluster_can_go_on_with_books_that_were_backed_up(
                 assert "remove [backup]" in (await client.refusal("open_books"))[1]
 
                 monkeypatch.setattr(succession, "_ALIVE_NS", 0)
-                await client.call("open_books")
+                # It may be cut off, and go on until its lease ends.
+                Succession(backups.store, "test", first.raft.founding_id).promise(0.3)
+                asked_s = time.monotonic()
+                while (refusal := (await client.response(client.send("open_books"))).error) is not None:
+                    assert (refusal.code, "lease_s" in refusal.message) == ("unknown", True)
+                assert time.monotonic() - asked_s > 0.3
 
                 await until(lambda: first.replica.machine.epoch.heir == leader.raft.founding_id)
 

@@ -36,7 +36,7 @@ REMOVALS: Final = (
         "heir-waits-for-the-lease",
         "standby",
         "a standby that accepts a loss opens although the lease of the other cluster's leader has not ended",
-        (Edit("self._lease_s * _CLOCK_RATE_MAX + _CLOSING_S_MAX", "_CLOSING_S_MAX"),),
+        (Edit("self._lease_s + _CLOSING_S_MAX", "_CLOSING_S_MAX"),),
         first=305,
     ),
 )
