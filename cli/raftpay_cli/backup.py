@@ -92,7 +92,8 @@ def now(settings: Settings, url: str, node: str | None) -> int:
     replaced, so backups of several nodes and clusters can share it. If the cluster.toml names a key ([backup] key), the
     backup is encrypted and signed.
     """
-    config = None if settings.given_addresses else settings.cluster().backup
+    # Also with --address: only the file says whether the books may be written in the clear.
+    config = settings.cluster().backup
     key_file = None if config is None else config.key
     taken = back_up(
         settings.view(timeout_s=TIMEOUT_S),

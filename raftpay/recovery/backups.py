@@ -5,6 +5,7 @@
 | states/ | a signed record for each state that a running node had |
 | log-CLUSTER-FOUNDING/ | committed entries, in signed blocks named by their first and last entry and the time |
 | snapshots-CLUSTER-FOUNDING/ | snapshots, by index |
+| key/ | the public key for which everything here is encrypted |
 | history/ | the sealed files that snapshots name, of all clusters |
 | verified-CLUSTER-FOUNDING/ | when the books were rebuilt, and up to which entry |
 
@@ -37,6 +38,7 @@ from raftpay.storage.snapshots import FOLDER as SNAPSHOTS
 FORMAT_VERSION: Final = 1
 _STATES: Final = "states"
 _HISTORY: Final = "history"
+_KEY: Final = "key/recipient"
 _READ_AT_ONCE: Final = 8
 _BLOCK: Final = re.compile(r"([0-9]{20})-([0-9]{20})-([0-9]{20})-[0-9a-f]{64}")
 
@@ -374,10 +376,19 @@ def open_backups(url: str, key: Path | None) -> Backups:
 
 
 def open_to_write(url: str, key: Path | None) -> Backups:
-    """The same, to add to them. Raises ConfigError also if the store replaces objects, or the key file only reads."""
+    """The same, to add to them. Raises ConfigError also if the store replaces objects, the key file only reads, or
+    what is there has other keys.
+    """
     keys = Keys.load(key)
     if key is not None and keys.recipient is None:
         raise ConfigError(f"{key} is the key file that reads backups. They are written with the other one, backup.key")
     backups = Backups(open_store(url), keys)
     check_put_new(backups.store)
+    # Sealed files are stored once, for the first key: with two, neither identity could restore.
+    own = str(keys.recipient or "no key").encode()
+    if not backups.store.put_new(_KEY, own) and (found := backups.store.get(_KEY) or b"") != own:
+        raise ConfigError(
+            f"the backups in {url} are encrypted for {found.decode(errors='replace')} ({_KEY} says so), and this one "
+            f"would be for {own.decode()}. Name their key file under [backup] in the cluster file, or use another place"
+        )
     return backups

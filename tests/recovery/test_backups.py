@@ -403,3 +403,13 @@ def test_a_backup_with_nothing_but_the_entry_of_empty_disks_is_not_restored() ->
 
     with pytest.raises(Rejected, match="nothing to restore"):
         fill({}, {}, nothing, is_standby=True)
+
+
+def test_a_target_has_one_key(tmp_path: Path, target: Path, keys: Keys) -> None:
+    make_key_files(CLUSTER, tmp_path / "other.key", tmp_path / "other.identity")
+    for _ in range(2):
+        open_to_write(target.as_uri(), tmp_path / "backup.key")
+
+    for other in (tmp_path / "other.key", None):
+        with pytest.raises(ConfigError, match=f"are encrypted for {keys.recipient}"):
+            open_to_write(target.as_uri(), other)
