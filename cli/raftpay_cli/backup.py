@@ -128,8 +128,9 @@ def list_backups(settings: Settings, url: str, identity: Path | None) -> int:
 @backup.command()
 @source_option
 @identity_option
+@click.option("--all", "is_all", is_flag=True, help="Also read what only earlier points in time need.")
 @pass_settings
-def verify(settings: Settings, url: str, identity: Path | None) -> int:
+def verify(settings: Settings, url: str, identity: Path | None, is_all: bool) -> int:
     """Rebuild the books of each cluster from its last backup alone, and compare them with those of the running node.
 
     Needs room for them in the temporary folder ($TMPDIR). Exits with 1 if a cluster could not be restored.
@@ -137,7 +138,7 @@ def verify(settings: Settings, url: str, identity: Path | None) -> int:
     backups, verdicts = open_backups(url, identity), []
     for history in _histories(backups, url):
         say(f"Rebuilding the books of {history.cluster_id} up to entry {history.end:,}")
-        verdicts.append((history, _problem(backups, history)))
+        verdicts.append((history, _problem(backups, history, is_all=is_all)))
     value = [{**_value(history), "is_good": not problem, "problem": problem} for history, problem in verdicts]
     emit(value, is_json=settings.is_json, table=lambda: _verdicts(verdicts))
     return ExitCode.OK if verdicts and not any(problem for _, problem in verdicts) else ExitCode.REFUSED
@@ -215,11 +216,15 @@ def _histories(backups: Backups, url: str) -> Sequence[History]:
     return found
 
 
-def _problem(backups: Backups, history: History) -> str:
+def _problem(backups: Backups, history: History, *, is_all: bool) -> str:
     """Why the books cannot be restored; "" if they can."""
+    if history.cut_off:
+        return f"{history.cut_off}. Take a backup now: raftpay backup now"
     try:
         with rebuilt(backups, history.recipe(history.end), None, WindowSizes()):
             pass
+        if is_all:
+            backups.read_all(history)
         # `backup status` shows it. Whoever verifies may have no right to write.
         with suppress(StorageError):
             backups.note_verified(history, history.end)

@@ -117,6 +117,8 @@ def _books(olds: Sequence[str], identity: Path | None, cluster_id: str, founding
         raise ConfigError(f"--old takes data directories, or one place of backups: found {', '.join(olds)}")
     backups = open_backups(olds[0], identity)
     history = backups.history(cluster_id, founding_id)
+    if history.cut_off:
+        say(f"Payments may be lost that are not listed here: {history.cut_off}")
     with rebuilt(backups, history.recipe(history.end), None, _SIZES) as books:
         yield books
 

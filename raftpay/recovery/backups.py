@@ -34,6 +34,7 @@ from raftpay.recovery.store import Store, check_put_new, open_store
 from raftpay.recovery.threads import side_by_side
 from raftpay.storage.journal import Entry
 from raftpay.storage.snapshots import FOLDER as SNAPSHOTS
+from raftpay.storage.snapshots import snapshot_name
 
 FORMAT_VERSION: Final = 1
 _STATES: Final = "states"
@@ -154,6 +155,12 @@ class History:
             end = max(end, block.last)
         return found
 
+    @property
+    def cut_off(self) -> str:
+        """Says so if entries were backed up that cannot be restored, because earlier ones are missing; else ""."""
+        end, last = self.end, max((block.last for block in self.blocks), default=0)
+        return f"entry {end + 1:,} is missing from the backup, which goes on up to {last:,}" if last > end else ""
+
     def reach(self, snapshot: SnapshotObject | None) -> Recipe:
         """From that snapshot, or from empty books, as far as the log goes without a gap."""
         chain = continuing(self.blocks, 0 if snapshot is None else snapshot.index)
@@ -212,6 +219,13 @@ class Backups:
             for name, size in ((f"{folder}/{name}", size) for name, size in self.store.list(folder).items())
             if folder != _STATES or name in states
         }
+
+    def read_all(self, history: History) -> None:
+        """Read every snapshot and block, also those that only earlier points in time need. Raises CorruptionError."""
+        for snapshot in history.snapshots:
+            for _ in self.file(history.reach(snapshot), snapshot_name(snapshot.index, snapshot.term), snapshot.digest):
+                continue
+        side_by_side(lambda block: len(self.read(block)), history.blocks)
 
     # ---- the log
 

@@ -1,6 +1,7 @@
 """Backups of a data directory, in a folder: what they hold, what is restored from them, and what is refused."""
 
 import dataclasses
+import json
 import random
 import threading
 from collections.abc import Callable
@@ -9,7 +10,7 @@ from itertools import count
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
+from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from raftpay.config import ClusterConfig, parse, render_local
@@ -413,3 +414,50 @@ def test_a_target_has_one_key(tmp_path: Path, target: Path, keys: Keys) -> None:
     for other in (tmp_path / "other.key", None):
         with pytest.raises(ConfigError, match=f"are encrypted for {keys.recipient}"):
             open_to_write(target.as_uri(), other)
+
+
+@pytest.fixture
+def command(tmp_path: Path, target: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
+    """Runs one that reads the backups."""
+    monkeypatch.setattr("raftpay_cli.restore._SIZES", SIZES)
+    monkeypatch.setattr("raftpay_cli.backup.WindowSizes", lambda: SIZES)
+    config = tmp_path / "cluster.toml"
+    config.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
+    source = ["--config", str(config), "--from", target.as_uri(), "--identity", str(tmp_path / "backup.identity")]
+    return lambda *words: CliRunner().invoke(root, [*words, *source, "--json"])
+
+
+def test_a_log_that_goes_on_after_a_missing_block_is_not_cut_off_in_silence(
+    backups: Backups, back_up: Callable[[int], SavedState], command: Callable[..., Result]
+) -> None:
+    back_up(LAST - 2)
+    backups.put_entries(CLUSTER, FOUNDING, [Entry(LAST, 1, [*commands()][-1])])
+
+    verified, restored = command("backup", "verify"), command("restore")
+
+    assert (verified.exit_code, f"entry {LAST - 1} is missing" in verified.stdout) == (ExitCode.REFUSED, True)
+    assert (restored.exit_code, f"--to-index {LAST - 2}" in restored.stderr) == (ExitCode.REFUSED, True)
+    assert command("restore", "--to-index", f"{LAST - 2}").exit_code == ExitCode.OK
+
+
+def test_damage_to_earlier_points_in_time_is_found_on_request(
+    target: Path, back_up: Callable[[int], SavedState], command: Callable[..., Result]
+) -> None:
+    for index in (SNAPSHOT_AT - 5, LAST):
+        back_up(index)
+    assert command("backup", "verify", "--all").exit_code == ExitCode.OK
+
+    oldest = min(target.glob("log-*/*"))
+    oldest.write_bytes(oldest.read_bytes()[:-1])
+
+    assert command("backup", "verify").exit_code == ExitCode.OK
+    assert command("backup", "verify", "--all").exit_code == ExitCode.REFUSED
+
+
+@pytest.mark.parametrize("point", [("--before", "t30-4"), ("--to-time", "1970-01-01T00:00:00.000305")])
+def test_the_command_finds_a_point_by_a_transfer_and_by_its_time(
+    back_up: Callable[[int], SavedState], command: Callable[..., Result], point: tuple[str, str]
+) -> None:
+    back_up(LAST)
+
+    assert json.loads(command("restore", "--dry-run", *point).stdout)["transfers"] == 300
