@@ -1,6 +1,8 @@
 """`raftpay drill node` and `restore`, on clusters of their own and on one in use."""
 
 import json
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -11,6 +13,8 @@ from click.testing import CliRunner
 from raftpay.client import Client
 from raftpay.ledger import Account, Transfer
 from raftpay.ops.drills.recovering import wait_backed_up
+from raftpay.ops.drills.report import Course
+from raftpay.ops.drills.standby import _followed
 from raftpay.ops.local import LocalCluster
 from raftpay.recovery.backups import open_backups
 from raftpay_cli.exits import ExitCode
@@ -114,3 +118,22 @@ def test_a_cluster_in_use_that_is_not_well_is_left_alone(live: LocalCluster) -> 
     live.start_node(victim)
     assert done.exit_code == ExitCode.USAGE
     assert f"{victim} is not well" in done.stderr
+
+
+def test_the_leader_of_raftpay_up_is_lost_and_replaced(tmp_path: Path) -> None:
+    data = ["--data", str(tmp_path / "data")]
+    subprocess.run([sys.executable, "-m", "raftpay_cli", "up", "--detach", *data], check=True, capture_output=True)
+    try:
+        report = drill("node", "--live", "--config", str(tmp_path / "data" / "cluster.toml"))
+    finally:
+        CliRunner().invoke(root, ["down", *data])
+
+    assert (report["is_good"], report["is_live"], report["lost"]["count"]) == (True, True, 0)
+
+
+def test_the_standby_of_a_cluster_in_use_takes_over(tmp_path: Path) -> None:
+    with _followed(tmp_path, Course("switch", "", step=100)) as (first, standby, payers):
+        report = drill("switch", "--live", "--config", str(standby.config_path), "--first", str(first.config_path))
+        payers.wait_for_more(100)
+
+    assert (report["is_good"], report["is_live"], report["lost"]["count"]) == (True, True, 0)
