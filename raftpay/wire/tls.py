@@ -68,7 +68,8 @@ def client_name(cluster_id: str, client: str, role: str = "") -> str:
 
 def client_in(certificate: dict[str, Any] | None) -> tuple[str, str] | None:  # Any: as the ssl module gives it
     """Name and role of the client that a certificate was issued for; None if it is not a client's."""
-    for name in names_in(certificate):
+    names = names_in(certificate)
+    for name in () if ANY_NODE in names else names:
         client, is_one, _ = name.partition(".clients.")
         if is_one:
             return client.partition(".")[0], client.partition(".")[2]
@@ -186,7 +187,7 @@ def _context(protocol: int, certificate: Path, *authorities: str, shows_certific
     # The default of newer Pythons: all members judge a certificate alike.
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     if protocol == ssl.PROTOCOL_TLS_SERVER:
-        # The ticket tells a caller that its certificate was accepted. Sessions are not resumed.
+        # The ticket tells a caller that its certificate was accepted.
         context.num_tickets = 1
     reading, key = certificate, certificate.with_suffix(".key")
     try:

@@ -81,6 +81,8 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         self._first = b""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls: ssl.SSLObject
+        # The other side's, once the handshake is done. Later OpenSSL may refuse to show it: while keys are changed.
+        self._certificate: dict[str, Any] | None = None  # Any: as the ssl module gives it
         self._below: asyncio.Transport | None = None
         # For an outgoing connection whose handshake is done on our side: the bytes received since.
         self._verdict: bytes | None = None
@@ -158,7 +160,13 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
                 self._incoming, self._outgoing, server_side=not self._is_dialled, server_hostname=self._server_name
             )
         try:
-            self._tls.do_handshake()
+            if self._certificate is None:
+                self._tls.do_handshake()
+                self._certificate = self._tls.getpeercert() or {}
+                # OpenSSL does not look at it again when a session is resumed.
+                if self._certificate and ssl.cert_time_to_seconds(str(self._certificate["notAfter"])) < time.time():
+                    self.give_up("its certificate has expired")
+                    return
             if self._is_dialled and self._verdict is None:
                 self._verdict = b""
                 return
@@ -202,7 +210,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self.close()
 
     def _flush(self) -> None:
-        if self._outgoing.pending:
+        if self._outgoing.pending and not self.is_closing():
             assert self._below is not None
             self._below.write(self._outgoing.read())
 
@@ -220,9 +228,12 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if self._below.is_closing():
             return
         left = memoryview(data)
-        while left:
-            left = left[self._tls.write(left[:_WRITE_BYTES]) :]
-            self._below.write(self._outgoing.read())
+        try:
+            while left:
+                left = left[self._tls.write(left[:_WRITE_BYTES]) :]
+                self._below.write(self._outgoing.read())
+        except ssl.SSLError as error:  # The other side has stopped in the middle of a message of TLS itself.
+            self._fail(error)
 
     def close(self) -> None:
         if self._below is None or self._below.is_closing():
@@ -241,7 +252,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._error = ConnectionAbortedError("closed before it was made")
 
     def give_up(self, reason: str) -> None:
-        """End a handshake that takes too long."""
+        """End a handshake, and say why in the log."""
         self._error = TlsError(reason)
         self.abort()
 
@@ -251,7 +262,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
     def get_extra_info(self, name: str, default: Any = None) -> Any:  # Any: as asyncio has it
         if name == "peercert":
             # Empty for one who showed none, unlike on a connection without TLS.
-            return self._tls.getpeercert() or {}
+            return self._certificate
         return default if self._below is None else self._below.get_extra_info(name, default)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:

@@ -6,18 +6,25 @@ import logging
 import shutil
 import socket
 import ssl
+import subprocess
+import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA384
+from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
 
+from raftpay.addresses import split_address
 from raftpay.errors import ConfigError, ProtocolError, TlsError
 from raftpay.ops import certificates
 from raftpay.ops.ports import free_ports
 from raftpay.wire import tls_transport
 from raftpay.wire.rpc import RpcDecoder, encode_request
 from raftpay.wire.sockets import dial, listen
-from raftpay.wire.tls import Call, Context, NodeTls, call_any_node, node_name
+from raftpay.wire.tls import ANY_NODE, Call, Context, NodeTls, call_any_node, client_in, node_name
 from raftpay.wire.tls_transport import Handshakes
 
 DEADLINE_S = 20.0
@@ -31,6 +38,7 @@ class Echo(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
+        self.certificate = transport.get_extra_info("peercert")
 
     def data_received(self, data: bytes) -> None:
         self.transport.write(data)
@@ -349,3 +357,98 @@ def test_openssl_finds_nothing_wrong_with_a_certificate(made: Path) -> None:
         assert await asyncio.to_thread(call)
 
     with_port(made, test)
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ("", "certificate required"),
+        ("-cert other/client-alice.crt -key other/client-alice.key", "unknown ca"),
+        ("-cert client-late.crt -key client-late.key", "certificate expired"),
+        ("-cert client-alice.crt -key client-alice.key -verify_hostname n2.pay.raftpay", "hostname mismatch"),
+        ("-cert client-alice.crt -key client-alice.key -tls1_1 -cipher ALL:@SECLEVEL=0", "protocol version"),
+    ],
+)
+def test_the_client_of_openssl_is_told_why_it_is_refused(made: Path, options: str, told: str) -> None:
+    async def test(address: str, _: NodeTls) -> None:
+        command = f"openssl s_client -quiet -verify_return_error -CAfile nodes-ca.crt -connect {address} {options}"
+
+        ended = await asyncio.to_thread(
+            subprocess.run, command.split(), cwd=made, input=b"echo", capture_output=True, timeout=DEADLINE_S
+        )
+
+        assert (ended.stdout, told in ended.stderr.decode().lower()) == (b"", True), ended.stderr
+
+    with_port(made, test)
+
+
+def sealed_record(secrets: Path, number: int, content: bytes) -> bytes:
+    """A client's record after the handshake (RFC 8446, 5.2 and 7.3). content: with its type in the last byte."""
+    lines = (line.split() for line in secrets.read_text().splitlines())
+    secret = next(bytes.fromhex(words[2]) for words in lines if words[0] == "CLIENT_TRAFFIC_SECRET_0")
+
+    def derived(label: bytes, size: int) -> bytes:
+        return HKDFExpand(SHA384(), size, size.to_bytes(2) + bytes([len(label)]) + label + b"\0").derive(secret)
+
+    head = b"\x17\x03\x03" + (len(content) + 16).to_bytes(2)
+    nonce = (int.from_bytes(derived(b"tls13 iv", 12)) ^ number).to_bytes(12)
+    return head + AESGCM(derived(b"tls13 key", 32)).encrypt(nonce, content, head)
+
+
+def test_half_a_change_of_keys_ends_its_connection_and_nothing_else(made: Path, tmp_path: Path) -> None:
+    """In the middle of one, OpenSSL neither writes nor shows the certificate. An unhandled error stops a node."""
+    call, errors = call_any_node(made / "client-alice.crt"), []
+    call.context.keylog_filename = secrets = tmp_path / "secrets"
+
+    async def test(address: str, _: NodeTls) -> None:
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+        reader, writer = await asyncio.open_connection(*split_address(address))
+        received, said = ssl.MemoryBIO(), ssl.MemoryBIO()
+        tls = call.context.wrap_bio(received, said, server_hostname=call.name)
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                tls.do_handshake()
+                break
+            writer.write(said.read())
+            received.write(await reader.read(65536))
+
+        writer.write(
+            said.read() + sealed_record(secrets, 0, b"echo\x17") + sealed_record(secrets, 1, b"\x18\0\0\1\x16")
+        )
+        writer.write_eof()
+        await reader.read()
+        writer.close()
+
+    with_port(made, test)
+
+    assert errors == []
+
+
+def test_a_session_is_not_resumed_once_its_certificate_has_expired(made: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    call, sessions = call_any_node(made / "client-alice.crt"), [None]
+
+    def is_served(address: str) -> bool:
+        with (
+            socket.create_connection(split_address(address)) as plain,
+            call.context.wrap_socket(plain, server_hostname=call.name, session=sessions[-1]) as secure,
+            suppress(OSError),
+        ):
+            secure.send(b"x")
+            echo = secure.recv(1)
+            sessions.append(secure.session)
+            return echo == b"x"
+        return False
+
+    async def test(address: str, _: NodeTls) -> None:
+        assert [await asyncio.to_thread(is_served, address) for _ in range(2)] == [True, True]
+
+        in_two_years = time.time() + 2 * 365 * 86_400
+        monkeypatch.setattr(time, "time", lambda: in_two_years)
+
+        assert not await asyncio.to_thread(is_served, address)
+
+    with_port(made, test)
+
+
+def test_a_node_is_no_client_whatever_its_cluster_is_called() -> None:
+    assert client_in({"subjectAltName": (("DNS", node_name("clients", "n1")), ("DNS", ANY_NODE))}) is None
