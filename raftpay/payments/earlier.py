@@ -135,13 +135,20 @@ class Earlier:
                     self._base.executemany("INSERT OR IGNORE INTO unpaid VALUES (?)", unpaid)
                 line += len(ids)
 
-    async def replace(self, client: AsyncClient, deadline_s: float) -> None:
-        """Take the given ids that are no longer in the file. Call this after `take` for each of its lines."""
+    async def replace(self, client: AsyncClient, deadline_s: float) -> bool:
+        """Take the given ids that are no longer in the file. Call this after `take` for each of its lines.
+
+        Returns False if one of them has been paid since `read`: the difference is another one then.
+        """
         teller, ids = Teller(client, is_retry=True), self._base.execute("SELECT given FROM unpaid")
         while some := ids.fetchmany(ASKED_AT_A_TIME):
             notes = [note(given, "replaced by a later version") for (given,) in some]
             with before_payments():
-                await teller.pay(notes, deadline_s=deadline_s)
+                _, living = await teller.pay(notes, deadline_s=deadline_s)
+                found = await client.lookup_transfers(living, deadline_s=deadline_s)
+            if any(record is not None and record.debit_account != FILES for record in found):
+                return False
+        return True
 
     def take(self, line: int, payment: Transfer) -> str | None:
         """The id with which this line of the file is already paid, or None. Each payment covers one line."""

@@ -241,12 +241,12 @@ class _Payments:
                 self._client, self._register, choice.earlier, deadline_s=self._options.patience_s, is_final=is_final
             )
             await self._lines(choice.run)
-            if is_final:
-                await paid.replace(self._client, self._options.patience_s)
-            return paid.difference()
+            if not is_final or await paid.replace(self._client, self._options.patience_s):
+                return paid.difference()
         finally:
             self._earlier = None
             paid.close()
+        return await self._compare(choice, is_final=True)
 
     async def _lines(self, run: Run) -> Checked:
         checked = await _check(self._copy, self._options, form_of(self._options, run.prefix, self._paid_id))

@@ -277,7 +277,7 @@ class Register:
     async def _look(self, ids: Sequence[str]) -> list[TransferRecord | None]:
         with before_payments():
             found = await self._client.lookup_transfers(ids)
-        # Whoever may only use accounts of his own can still take such an id.
+        # Another payer may have taken such an id.
         return [record if record is not None and record.debit_account == FILES else None for record in found]
 
     async def _write(self, notes: Sequence[Transfer]) -> None:

@@ -14,11 +14,25 @@ from hashlib import blake2b
 from pathlib import Path
 
 import pytest
+from msgspec import msgpack
 
 from raftpay.client import AsyncClient
-from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Transfer, TransferFlag
+from raftpay.ledger import (
+    Account,
+    AccountFlag,
+    Command,
+    CreateAccounts,
+    CreateTransfers,
+    Transfer,
+    TransferFlag,
+    TransferQuery,
+)
+from raftpay.operations import Operations
 from raftpay.payments import PayOptions, PayRun
+from raftpay.payments.earlier import Earlier
 from raftpay.payments.register import Register, Run, note
+from raftpay.service.own_accounts import complaint_about
+from raftpay.service.requests import check_create_transfers
 from raftpay_cli.root import run
 from tests.payments.scripted_node import Fate, ScriptedNode
 from tests.payments.thread_worker import workers_on_threads
@@ -643,6 +657,37 @@ def test_an_id_that_was_replaced_can_pay_nothing_any_more(office: Office) -> Non
 
     assert rest == 0
     assert office.has("ann", "bob") == [1000, 1310]
+
+
+def test_a_payment_that_arrives_just_before_its_id_is_replaced_counts(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    office.node.script = lambda number: Fate.LATE if number > 1 else Fate.ANSWER
+    office.pay(WAGES, "--batch", "1", "--patience", "0.3")
+    office.node.script = lambda _: Fate.ANSWER
+    office.pay(WAGES.replace("w2,firm,bob,1300", "w2b,firm,bob,1310"))
+    replace = Earlier.replace
+    monkeypatch.setattr(Earlier, "replace", lambda *arguments: office.node.deliver() or replace(*arguments))
+
+    rest = office.pay(None, *office.answer())
+
+    assert office.has("ann", "bob") == [1000, 1300]
+    assert (rest, "paid as firm to bob 1300.00 EUR" in office.said) == (2, True)
+
+
+def test_who_is_limited_to_some_accounts_can_take_no_id_that_pay_makes(office: Office) -> None:
+    office.pay(SALARIES + "poor,cho,5,EUR,salary\n")
+    office.fund()
+    office.pay(None, "--retry-refused")
+    office.path = office.path.with_name("wages.csv")
+    office.pay(WAGES)
+    ids = [record.id for record in office.node.ledger.query_transfers(TransferQuery(limit=100)).items]
+
+    def is_allowed(id_: str) -> bool:
+        request = check_create_transfers(msgpack.encode([Transfer(id_, "bob", "ann", 0)]))
+        return not complaint_about(Operations.create_transfers, request, "bob")
+
+    assert [id_[:4] for id_ in ids if is_allowed(id_)] == ["fund", "w1", "w2"]
 
 
 def test_a_refused_line_of_last_month_does_not_lead_in_circles(office: Office) -> None:
