@@ -199,7 +199,7 @@ class _Connection(asyncio.Protocol):
             self.hang_up(PROTOCOL, "a response to nothing: clients send requests, [0, id, method, params]")
             return
         self.in_flight += 1
-        begin_request(self._front.begin, RpcCall(self, message.message_id), message)
+        begin_request(self._front.begin, RpcCall(self, message.message_id, len(message.params)), message)
 
     def send(self, response: bytes) -> None:
         """Send the response to a request that was started here; drop it if the client has gone."""

@@ -11,7 +11,6 @@ import msgspec
 from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.operations import OPERATIONS, Operation, Operations
-from raftpay.service.callers import Caller
 from raftpay.service.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, Outlet
 from raftpay.service.requests import CheckedRequest, check_create_accounts, check_create_transfers, word_complaint
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
@@ -29,18 +28,17 @@ class RpcOutlet(Outlet, Protocol):
 
 
 class RpcCall:
-    """A request waiting for its only answer. message_id: the client's number for it."""
+    """A request waiting for its only answer. message_id: the client's number for it.
 
-    __slots__ = ("is_open", "message_id", "outlet")
+    caller: who made it; somebody else may log in on its connection before it is answered.
+    """
 
-    def __init__(self, outlet: RpcOutlet, message_id: int) -> None:
-        self.outlet = outlet
-        self.message_id = message_id
+    __slots__ = ("caller", "is_open", "message_id", "outlet", "size_bytes")
+
+    def __init__(self, outlet: RpcOutlet, message_id: int, size_bytes: int = 0) -> None:
+        self.outlet, self.caller = outlet, outlet.caller
+        self.message_id, self.size_bytes = message_id, size_bytes
         self.is_open = True
-
-    @property
-    def caller(self) -> Caller:
-        return self.outlet.caller
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         """Send the reply. size_bytes_max: refuse a longer one."""

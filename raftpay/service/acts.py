@@ -199,7 +199,7 @@ class _Recording:
 
     def __init__(self, call: Call, begin: Callable[[], None]) -> None:
         self._call, self._begin = call, begin
-        self.outlet, self.caller = call.outlet, call.caller
+        self.outlet, self.caller, self.size_bytes = call.outlet, call.caller, call.size_bytes
         self.is_open = True
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:

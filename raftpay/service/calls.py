@@ -66,6 +66,11 @@ class Call(Protocol):
     def caller(self) -> Caller: ...
 
     @property
+    def size_bytes(self) -> int:
+        """Of its request."""
+        ...
+
+    @property
     def is_open(self) -> bool:
         """Whether it is still waiting for its answer."""
         ...

@@ -4,6 +4,7 @@ Every account that is read, opened, debited, frozen, limited or closed must be t
 open only accounts that cannot be overdrawn: else they could make money, and give it to anybody.
 """
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
 
@@ -15,6 +16,8 @@ from raftpay.service.requests import CheckedRequest
 
 _accounts_of: Final = msgspec.msgpack.Decoder(CreateAccounts).decode
 _transfers_of: Final = msgspec.msgpack.Decoder(CreateTransfers).decode
+# The ids that `raftpay pay` makes (payments/register.py, ids.py). They are predictable, and taking one blocks a file.
+_OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
 
 
 def _used_by_transfers(request: CheckedRequest) -> Iterator[str]:
@@ -63,6 +66,10 @@ def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -
         return f"{operation.name} {used}"
     if operation is Operations.create_accounts:
         return _complaint_about_limits(_accounts_of(request.encoded).events)
+    if operation is Operations.create_transfers:
+        ids = (event.id for event in _transfers_of(request.encoded).events)
+        if reserved := next(filter(_OF_PAY.match, ids), None):
+            return f"ids like {reserved!r} are those of `raftpay pay`: begin yours with a name of your own"
     return ""
 
 

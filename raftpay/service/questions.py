@@ -32,7 +32,7 @@ class Questions:
         self._loop = asyncio.get_running_loop()
         # Per connection, in order of arrival. The first connection is next.
         self._lines: dict[Outlet, deque[Question]] = {}
-        self.count = 0
+        self.count = self.size_bytes = 0
 
     def add(self, call: Call, steps: Iterator[None]) -> None:
         """Answer the call with these steps when it is its connection's turn."""
@@ -40,6 +40,7 @@ class Questions:
             self._loop.call_soon(self._answer_some)
         self._lines.setdefault(call.outlet, deque()).append((call, steps))
         self.count += 1
+        self.size_bytes += call.size_bytes
 
     def close(self) -> None:
         """Refuse what waits."""
@@ -47,7 +48,7 @@ class Questions:
             for call, _ in line:
                 call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
         self._lines.clear()
-        self.count = 0
+        self.count = self.size_bytes = 0
 
     def _answer_some(self) -> None:
         end = self._loop.time() + SLICE_S
@@ -55,7 +56,7 @@ class Questions:
             outlet = next(iter(self._lines))
             line = self._lines.pop(outlet)
             if self._go_on(*line[0]):
-                line.popleft()
+                self.size_bytes -= line.popleft()[0].size_bytes
                 self.count -= 1
             if line:
                 self._lines[outlet] = line

@@ -9,26 +9,31 @@ monotonic clock measures that.
 
 import asyncio
 from collections.abc import Iterator
+from typing import Final
 
+from raftpay.config import LimitsConfig
 from raftpay.errors import RaftError
 from raftpay.raft.node import RaftNode
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call, Refusals
 from raftpay.service.questions import Question, Questions
 
+# Waiting requests may be as long together as so many of the longest. Short ones are limited by their number alone.
+_LONGEST_MAX: Final = 4
+_SHORT_BYTES_MAX: Final = 1024
+
 
 class LinearizableReads:
-    """Reads waiting for a barrier.
+    """Reads waiting for a barrier. A round has a time limit, because without a majority it would never end."""
 
-    waiting_max: any more are refused as overloaded. timeout_s: for one round; without a majority it would never end.
-    """
-
-    def __init__(self, raft: RaftNode, refusals: Refusals, *, waiting_max: int, timeout_s: float) -> None:
+    def __init__(self, raft: RaftNode, refusals: Refusals, limits: LimitsConfig) -> None:
         self._raft = raft
         self._refusals = refusals
-        self._waiting_max = waiting_max
-        self._timeout_s = timeout_s
+        self._waiting_max = limits.queue_requests_max
+        self._size_bytes_max = _LONGEST_MAX * limits.message_bytes_max
+        self._timeout_s = limits.request_timeout_s
         # In order of arrival; the current round covers none of them.
         self._waiting: list[Question] = []
+        self._waiting_bytes = 0
         # The current round, and the reads that it covers.
         self._round: asyncio.Task[None] | None = None
         self._served: list[Question] = []
@@ -45,6 +50,7 @@ class LinearizableReads:
         """Answer the call with these steps once the state is known to be as new as any answer given before."""
         if self._has_room(call):
             self._waiting.append((call, steps))
+            self._waiting_bytes += call.size_bytes
             if self._round is None:
                 self._start_round()
 
@@ -65,10 +71,12 @@ class LinearizableReads:
             self._start_round()
 
     def _has_room(self, call: Call) -> bool:
-        count = len(self._waiting) + self._due.count
+        count, size_bytes = len(self._waiting) + self._due.count, self._waiting_bytes + self._due.size_bytes
         if count >= self._waiting_max:
             call.refuse(OVERLOADED, f"{count} reads are waiting already (queue_requests_max); try again later")
-        return count < self._waiting_max
+        elif call.size_bytes > max(_SHORT_BYTES_MAX, self._size_bytes_max - size_bytes):
+            call.refuse(OVERLOADED, f"reads of {size_bytes} bytes are waiting already; try again later")
+        return call.is_open
 
     async def close(self) -> None:
         """End the current round and refuse the waiting reads."""
@@ -81,7 +89,7 @@ class LinearizableReads:
         self._waiting.clear()
 
     def _start_round(self) -> None:
-        self._served, self._waiting = self._waiting, []
+        self._served, self._waiting, self._waiting_bytes = self._waiting, [], 0
         self.round_count += 1
         self._begun_s = self._loop.time()
         self._round = asyncio.create_task(self._confirm(), name="read barrier")

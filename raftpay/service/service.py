@@ -42,12 +42,7 @@ class Service:
         self.overview = Overview(config, name, replica)
         self._refusals = Refusals(name, self.overview.client_address, lambda: raft.waits_for)
         self.group_commit = GroupCommit(config, replica, self._refusals)
-        self.reads = LinearizableReads(
-            raft,
-            self._refusals,
-            waiting_max=config.limits.queue_requests_max,
-            timeout_s=config.limits.request_timeout_s,
-        )
+        self.reads = LinearizableReads(raft, self._refusals, config.limits)
         self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals)
         # Any: each handler takes the request type of its row.
         self._handlers: dict[Operation[Any, Any], Callable[[Call, Any], None]] = {

@@ -202,7 +202,7 @@ class _Write(RpcCall):
     __slots__ = ("_attempt", "_history")
 
     def __init__(self, call: RpcCall, history: History, attempt: Attempt) -> None:
-        super().__init__(call.outlet, call.message_id)
+        super().__init__(call.outlet, call.message_id, call.size_bytes)
         self._history, self._attempt = history, attempt
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
@@ -222,7 +222,7 @@ class _Ask(RpcCall):
     def __init__(
         self, call: RpcCall, history: History, question: Question, state: Callable[[], tuple[int, int]]
     ) -> None:
-        super().__init__(call.outlet, call.message_id)
+        super().__init__(call.outlet, call.message_id, call.size_bytes)
         self._history, self._question, self._state = history, question, state
 
     def send(self, response: bytes) -> None:

@@ -99,3 +99,33 @@ def test_a_question_that_waited_while_access_was_taken_back_is_refused(
             )
 
     run_scenario(scenario)
+
+
+def test_a_call_is_of_whoever_made_it_though_another_logs_in_on_its_connection() -> None:
+    """The answer to a reader who is limited to some accounts was filtered for the monitor who came after."""
+    outlet = Collected(known_client("ann", "reader"))
+    call = RpcCall(outlet, 1)
+
+    outlet.identify(known_client("bob", "monitor"))
+
+    assert call.caller.name == "ann"
+
+
+def test_long_questions_wait_within_a_budget_and_short_ones_still_get_in(
+    run_cluster: Callable[..., AbstractAsyncContextManager[Cluster]],
+) -> None:
+    async def scenario() -> None:
+        async with run_cluster(start=False) as cluster:
+            await cluster.start("n1")
+            node, longest = cluster.nodes["n1"], cluster.config.limits.message_bytes_max
+
+            def is_taken(size_bytes: int) -> bool:
+                call = RpcCall(outlet, 1, size_bytes)
+                node.service.begin(call, Operations.lookup_accounts, lambda: Lookup(["a"], read="local"))
+                return call.is_open
+
+            for outlet in (Collected(), Collected()):
+                assert [*map(is_taken, [longest] * 5 + [100])] == [True] * 4 + [False, True]
+                await until(lambda outlet=outlet: len(outlet.responses) == 6)
+
+    run_scenario(scenario)
