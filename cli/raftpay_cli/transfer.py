@@ -102,15 +102,22 @@ def create(
     currency has decimals, because 1234 could mean 1234.00 or 12.34; use --minor for minor units. If an answer was lost,
     repeat the transfer with the same --id: it takes effect once. Scripts should always give an id.
     """
+    if transfer_id == "":
+        raise click.UsageError("--id is empty, as if a variable were not set: give an id, or leave the option out")
     target, flags = _flags(options)
     asked = _sort_words(words, currency, has_target=bool(target), is_void=bool(flags & TransferFlag.VOID_PENDING))
     with open_client(settings) as client:
         with _doubted(transfer_id):
             unit = _unit(client, asked, target)
+            # Whoever is limited to accounts of their own has to name the debited one.
+            is_of_hold = flags & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
+            hold = client.lookup_transfers([target])[0] if is_of_hold else None
+        if asked.amount is not None and not unit:
+            raise _unknown_currency(asked, target)
         amount = None if asked.amount is None else parse_amount(asked.amount, unit, is_minor=minor)
         event = Transfer(
             transfer_id or new_id(),
-            asked.debit_account,
+            asked.debit_account if hold is None else hold.debit_account,
             asked.credit_account,
             amount,
             code=code,
@@ -179,7 +186,7 @@ def _doubted(given_id: str | None) -> Iterator[None]:
     """A given id may be from an earlier run, so getting no answer now does not mean that it did not happen."""
     try:
         yield
-    except NotCommitted as error:
+    except (NotCommitted, Rejected) as error:
         if given_id is None:
             raise
         raise OutcomeUnknown(f"{error}\nNothing was sent now. {_again(given_id)}") from error
@@ -198,21 +205,21 @@ def _unit(client: Client, asked: _Asked, target: str) -> str:
 def _currency_of(client: Client, asked: _Asked, target: str) -> str:
     """The currency that decides how to read the amount: that of the target, or of the accounts.
 
-    Empty if no amount is given. Raises Rejected if the target or account does not exist.
+    Empty if no amount is given, or if the target or account does not exist.
     """
     if asked.amount is None:
         return ""
     if target:
         record = client.lookup_transfers([target])[0]
-        found = "" if record is None else record.currency
-    else:
-        # One by one: whoever is limited to accounts of their own may not look up the credited one.
-        accounts = (client.lookup_accounts([name])[0] for name in (asked.debit_account, asked.credit_account))
-        found = next((account.currency for account in accounts if account is not None), "")
-    if not found:
-        missing = f"transfer {target!r}" if target else f"account {asked.debit_account!r} or {asked.credit_account!r}"
-        raise Rejected(f"there is no {missing}, so the currency of {asked.amount} is not known: correct the id")
-    return found
+        return "" if record is None else record.currency
+    # One by one: whoever is limited to accounts of their own may not look up the credited one.
+    accounts = (client.lookup_accounts([name])[0] for name in (asked.debit_account, asked.credit_account))
+    return next((account.currency for account in accounts if account is not None), "")
+
+
+def _unknown_currency(asked: _Asked, target: str) -> Rejected:
+    missing = f"transfer {target!r}" if target else f"account {asked.debit_account!r} or {asked.credit_account!r}"
+    return Rejected(f"there is no {missing}, so the currency of {asked.amount} is not known: correct the id")
 
 
 def _announce(transfer_id: str) -> None:

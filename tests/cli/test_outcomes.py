@@ -127,3 +127,8 @@ def test_ctrl_c_does_not_wait_for_a_store_that_does_not_answer() -> None:
 
     assert waiting.returncode == ExitCode.INTERRUPTED
     assert "interrupted" in stderr
+
+
+def test_an_empty_id_is_not_replaced_by_a_new_one_at_each_attempt() -> None:
+    with ScriptedNode() as node:
+        assert (transfer(node, "--id", "").exit_code, node.requests) == (ExitCode.USAGE, 0)
