@@ -4,6 +4,7 @@ import re
 import shlex
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
 
 import click
@@ -37,3 +38,13 @@ def test_the_commands_in_a_file_exist_with_their_options(path: str) -> None:
             command.make_context(None, words, parent=context)
 
     assert called
+
+
+def test_the_image_gets_every_file_that_a_wheel_is_built_from() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())
+    wheel = project["tool"]["hatch"]["build"]["targets"]["wheel"]
+    needed = {project["project"]["readme"], *project["project"]["license-files"], wheel["hooks"]["custom"]["path"]}
+
+    copied = " ".join(re.findall(r"^COPY (.*) /source", (ROOT / "deploy/Containerfile").read_text(), re.MULTILINE))
+
+    assert needed | {package.partition("/")[0] for package in wheel["packages"]} <= set(copied.split())
