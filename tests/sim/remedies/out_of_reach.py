@@ -84,6 +84,12 @@ OUT_OF_REACH: Final = (
         ("tests/raft/test_membership_rules.py::test_a_node_that_is_removed_disturbs_nobody",),
     ),
     OutOfReach(
+        "standby",
+        "books that have only the log's first entry are not restored",
+        "the backups that simulated operators find have more",
+        ("tests/recovery/test_backups.py::test_a_backup_with_nothing_but_the_entry_of_empty_disks_is_not_restored",),
+    ),
+    OutOfReach(
         "S12, S13",
         "followers forward no commands",
         "there is nothing to take out: no message carries a command or its answer",

@@ -23,14 +23,7 @@ REMOVALS: Final = (
         "standby",
         "a standby's node with an empty disk takes its books for open ones, and never follows",
         (Edit("epoch.is_open and epoch.origin is not None", "epoch.is_open"),),
-        first=93,
-    ),
-    Removal(
-        "restore-has-entries",
-        "standby",
-        "books are restored that have only the entry with which empty disks begin as well",
-        (Edit("if books.index <= FOUNDING_INDEX:", "if False:"),),
-        first=3031,
+        first=155,
     ),
     Removal(
         "heir-waits-for-the-lease",
