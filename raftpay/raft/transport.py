@@ -161,8 +161,12 @@ class _Connection(asyncio.Protocol):
 
     def send(self, lane: Lane, frames: Sequence[bytes]) -> int:
         """Send the frames of a message when it is their turn. Returns how many bytes are waiting."""
-        self._outbox.put(lane, frames)
-        self._write()
+        assert self.transport is not None
+        if len(frames) == 1 and not self._is_full:  # Then nothing waits.
+            self.transport.write(frames[0])
+        else:
+            self._outbox.put(lane, frames)
+            self._write()
         return self._outbox.size_bytes
 
     def _write(self) -> None:

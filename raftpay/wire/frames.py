@@ -83,41 +83,37 @@ class FrameDecoder:
 
     def __init__(self, frame_bytes_max: int) -> None:
         self.frame_bytes_max = frame_bytes_max
-        # Received and not yet returned. A frame arrives in many pieces, hence a bytearray that grows in place.
+        # The start of an incomplete frame. It may arrive in many pieces, hence a bytearray that grows in place.
         self._buffer = bytearray()
-        # Flags, length and crc of the frame being received, or None between frames.
-        self._expected: tuple[int, int, int] | None = None
         # The parts received so far of each lane's incomplete payload.
         self._begun: tuple[list[bytes], ...] = tuple([] for _ in Lane)
 
     @property
     def is_amid(self) -> bool:
         """Whether a payload has been received in part."""
-        return bool(self._buffer or self._expected or any(self._begun))
+        return bool(self._buffer or any(self._begun))
 
     def feed(self, data: bytes) -> list[bytes]:
         """Take bytes as they arrive and return the payloads that are now complete, in order.
 
         Raises FrameError for a length over the limit or a wrong crc; the caller closes the connection.
         """
-        self._buffer += data
+        received: bytes | bytearray = data
+        if self._buffer:
+            self._buffer += data
+            received = self._buffer
         payloads: list[bytes] = []
-        position = 0
-        while True:
-            if self._expected is None:
-                if len(self._buffer) - position < HEADER_BYTES:
-                    break
-                self._expected = self._read_header(position)
-                position += HEADER_BYTES
-            flags, length, crc = self._expected
-            if len(self._buffer) - position < length:
+        position, size = 0, len(received)
+        while (start := position + HEADER_BYTES) <= size:
+            word, crc = _HEADER.unpack_from(received, position)
+            flags, length = word >> _FLAGS_SHIFT, word & _LENGTH
+            begun = self._continued(flags, length)
+            if start + length > size:
                 break
-            piece = bytes(memoryview(self._buffer)[position : position + length])
+            position = start + length
+            piece = bytes(received[start:position])
             if crc32c(piece, flags) != crc:
                 raise FrameError(f"a frame of {length} bytes has a wrong crc: it was damaged in transit")
-            position += length
-            self._expected = None
-            begun = self._begun[flags & _LANE]
             if flags & _MORE:
                 begun.append(piece)
             elif begun:
@@ -125,21 +121,25 @@ class FrameDecoder:
                 begun.clear()
             else:
                 payloads.append(piece)
-        del self._buffer[:position]
+        if self._buffer:
+            del self._buffer[:position]
+        elif position < size:
+            self._buffer += data[position:]
         return payloads
 
-    def _read_header(self, position: int) -> tuple[int, int, int]:
-        word, crc = _HEADER.unpack_from(self._buffer, position)
-        flags, length = word >> _FLAGS_SHIFT, word & _LENGTH
+    def _continued(self, flags: int, length: int) -> list[bytes]:
+        """The parts so far of the payload that a frame belongs to. Raises FrameError if no frame has this header."""
         lane = flags & _LANE
         if flags > _MORE | _LANE or lane >= len(self._begun) or (flags & _MORE and length == 0):
             raise FrameError(
-                f"a frame begins with {word:#010x}, which no frame does: the other side is not a raftpay node"
+                f"a frame begins with {flags << _FLAGS_SHIFT | length:#010x}, which no frame does: "
+                "the other side is not a raftpay node"
             )
-        whole = length + sum(map(len, self._begun[lane]))
+        begun = self._begun[lane]
+        whole = length + sum(map(len, begun)) if begun else length
         if whole > self.frame_bytes_max:
             raise FrameError(
                 f"a frame claims {whole} bytes, at most {self.frame_bytes_max} are accepted: "
                 "the other side is not a raftpay node, or has a larger limit"
             )
-        return flags, length, crc
+        return begun
