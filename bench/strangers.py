@@ -76,6 +76,7 @@ def strangers(address: str, certificate: Path, count: int) -> Iterator[None]:
     finally:
         process.kill()
         process.join()
+        time.sleep(PAUSE_S)  # The node closes their connections, which is not part of the next round.
 
 
 def shake_hands(address: str, call: Call, count: int) -> None:
