@@ -115,6 +115,8 @@ class Shipping:
 
     @property
     def info(self) -> ShippingInfo:
+        if not self._is_chosen() and not (self._log.problem or self._states.problem):
+            return ShippingInfo(is_shipping=False, behind_s=0.0, problem="")
         # A snapshot on its way may take long; only one that fails is late.
         late = [lane for lane in (self._log, self._states) if lane is self._log or lane.problem]
         waits = "a snapshot is on its way, and the log cannot be restored without it" if self._gap else ""
@@ -252,6 +254,9 @@ class Shipping:
                 raise
         index, digest = self._replica.raft.applied_index, await self._digest()
         while self._next <= index:
+            if not self._is_chosen():
+                self._state_due_s = 0.0
+                return
             await pause(self._config.interval_s)
         reach = 1 if snapshot is None else snapshot.index + 1
         if self._gap > reach:

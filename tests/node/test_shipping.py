@@ -1,5 +1,6 @@
 """Continuous backup: one follower ships, another takes over, and payments never wait for the target."""
 
+import asyncio
 import itertools
 import random
 from collections.abc import Callable
@@ -91,12 +92,16 @@ def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
             await client.create_accounts("alice", "bob")
             await until(lambda: backups.states() and [*filter(ships, cluster.nodes.values())] == [chosen])
 
+            stand_in = leader.shipping
+            assert stand_in is not None
+            # Its state is still on its way when the follower is back.
+            monkeypatch.setattr(stand_in, "_digest", asyncio.Event().wait)
             with monkeypatch.context() as patch:
                 patch.setattr(chosen.replica.journal, "append", full)
                 await pay(client, "t1")
                 await until(lambda: backups.history("test").end >= leader.raft.applied_index)
 
-            await until(lambda: not ships(leader))
+            await until(lambda: not ships(leader) and not stand_in.info.problem)
 
     run_scenario(scenario)
 
