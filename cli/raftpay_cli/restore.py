@@ -69,6 +69,11 @@ def restore(
     if not dry_run:
         check_none_runs({node.name: node.client for node in config.nodes.values()})
     history = _history(backups, config.cluster_id, founding)
+    if history.cut_off and not points and config.standby is not None:
+        raise Rejected(
+            f"{history.cut_off}. Nothing was written. Run `raftpay backup now --to {url}` at the first cluster, then "
+            "this again"
+        )
     if history.cut_off and not points:
         raise Rejected(
             f"{history.cut_off}. Nothing was written. Look for another copy of the backup, or for a node's disk; to go "

@@ -403,6 +403,7 @@ def open_to_write(url: str, key: Path | None) -> Backups:
     if not backups.store.put_new(_KEY, own) and (found := backups.store.get(_KEY) or b"") != own:
         raise ConfigError(
             f"the backups in {url} are encrypted for {found.decode(errors='replace')} ({_KEY} says so), and this one "
-            f"would be for {own.decode()}. Name their key file under [backup] in the cluster file, or use another place"
+            f"would be for {own.decode()}. Name their key file under [backup] in the cluster file, or use another "
+            f"place. If nothing has been backed up there yet, or {_KEY} is damaged, remove it"
         )
     return backups

@@ -109,9 +109,10 @@ def index_before(
                 if is_after(replica.ledger):
                     return entry.index - 1
         if found.index:
+            rest = history.cut_off.capitalize() or "Restore without a point in time to have all that was backed up"
             raise damage or Rejected(
                 f"there is no such point in the backups: from entry {found.first:,} on they reach to {found.index:,}, "
-                "which is before it. Restore without a point in time to have all that was backed up"
+                f"which is before it. {rest}"
             )
     raise damage or Rejected("that was before the first backup, whose log does not reach back so far")
 

@@ -440,6 +440,19 @@ def test_a_log_that_goes_on_after_a_missing_block_is_not_cut_off_in_silence(
     assert command("restore", "--to-index", f"{LAST - 2}").exit_code == ExitCode.OK
 
 
+def test_a_standby_is_not_advised_to_begin_before_a_missing_block(
+    tmp_path: Path, target: Path, backups: Backups, back_up: Callable[[int], SavedState], command: Callable[..., Result]
+) -> None:
+    back_up(LAST - 2)
+    backups.put_entries(CLUSTER, FOUNDING, [Entry(LAST, 1, [*commands()][-1])])
+    with (tmp_path / "cluster.toml").open("a") as config:
+        config.write(f'[standby]\nsource = "{target.as_uri()}"\n')
+
+    assert "raftpay backup now" in command("restore").stderr
+    back_up(LAST)
+    assert command("restore").exit_code == ExitCode.OK
+
+
 def test_damage_to_earlier_points_in_time_is_found_on_request(
     target: Path, back_up: Callable[[int], SavedState], command: Callable[..., Result]
 ) -> None:
