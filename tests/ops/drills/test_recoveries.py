@@ -11,11 +11,13 @@ import pytest
 from click.testing import CliRunner
 
 from raftpay.client import Client
+from raftpay.config import load
 from raftpay.ledger import Account, Transfer
 from raftpay.ops.drills.recovering import wait_backed_up
 from raftpay.ops.drills.report import Course
 from raftpay.ops.drills.standby import _followed
 from raftpay.ops.local import LocalCluster
+from raftpay.ops.probe import doubt_of, wait_for
 from raftpay.recovery.backups import open_backups
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
@@ -124,7 +126,9 @@ def test_the_leader_of_raftpay_up_is_lost_and_replaced(tmp_path: Path) -> None:
     data = ["--data", str(tmp_path / "data")]
     subprocess.run([sys.executable, "-m", "raftpay_cli", "up", "--detach", *data], check=True, capture_output=True)
     try:
-        report = drill("node", "--live", "--config", str(tmp_path / "data" / "cluster.toml"))
+        config = load(tmp_path / "data" / "cluster.toml")
+        assert not any(wait_for(doubt_of, address, deadline_s=30) for address in config.client_addresses)
+        report = drill("node", "--live", "--config", str(config.path))
     finally:
         CliRunner().invoke(root, ["down", *data])
 
