@@ -65,7 +65,13 @@ class SharedRequest:
         self.task: asyncio.Task[None] | None = None
 
     def params(self) -> Sequence[object]:
-        self.calls = self.waited_for()
+        """For the next attempt. Raises ClientError, which nobody is told, if all callers have given up."""
+        calls = self.waited_for()
+        if len(calls) < len(self.calls) and self.effort.may_have_happened:
+            self.ids()  # Kept, with those of the calls that are dropped.
+        if not calls:
+            raise self.effort.closed()
+        self.calls = calls
         return (join_events([call.batch for call in self.calls]),)
 
     def waited_for(self) -> list[Call]:
@@ -76,11 +82,6 @@ class SharedRequest:
         if self._ids is None:
             self._ids = frozenset(id_ for call in self.calls for id_ in call.batch.ids())
         return self._ids
-
-    def fail(self, error: ClientError) -> None:
-        """Each caller gets its own exception, because a traceback belongs to one task."""
-        for call in self.calls:
-            call.fail(type(error)(*error.args))
 
 
 def take_together(queue: deque[Call]) -> list[Call]:
@@ -165,7 +166,7 @@ class Lane:
         for call in self._queue:
             call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", "It did not happen"))
         for shared in list(self._in_flight):
-            shared.fail(shared.effort.closed())
+            self._fail(shared, shared.effort.closed())
             self._abandon(shared)
         await asyncio.gather(*tasks, return_exceptions=True)
 
@@ -220,9 +221,17 @@ class Lane:
         except Rejected as error:
             self._take_apart(shared, error)
         except ClientError as error:
-            shared.fail(error)
+            self._fail(shared, error)
         finally:
             self._end(shared)
+
+    def _fail(self, shared: SharedRequest, error: ClientError) -> None:
+        """Each caller gets its own exception, because a traceback belongs to one task."""
+        if shared.effort.may_have_happened:
+            # At once: another call with one of these ids may wake up before these callers do.
+            self._doubts.add(shared.ids())
+        for call in shared.calls:
+            call.fail(type(error)(*error.args))
 
     def _take_apart(self, shared: SharedRequest, error: Rejected) -> None:
         """A node rejected the request, so none of it happened: find out whose events it objected to."""
@@ -243,7 +252,7 @@ class Lane:
             if len(numbers) != expected:
                 raise ProtocolError(f"{len(numbers)} results came for {expected} events")
         except ProtocolError as error:
-            shared.fail(shared.effort.not_understood(f"the answer cannot be read: {error}"))
+            self._fail(shared, shared.effort.not_understood(f"the answer cannot be read: {error}"))
             return
         start = 0
         for call in shared.calls:

@@ -8,7 +8,7 @@ import pytest
 from raftpay import AsyncClient, Client, ClientError, NotCommitted, OperatorAction, OutcomeUnknown, Rejected, Transfer
 from raftpay.client import routing
 from raftpay.client.doubts import Doubts
-from raftpay.client.lanes import SharedRequest
+from raftpay.client.lanes import REQUESTS_IN_FLIGHT_MAX, SharedRequest
 from raftpay.ledger import BATCH_EVENTS_MAX, CreateTransferResult
 from tests.client.peer import Action, Peer, answer_with, carry_out_in_silence, hang_up_after, peers, refuse, stay_silent
 from tests.client.test_sync import background
@@ -151,6 +151,39 @@ def test_a_closed_client_does_not_deny_what_it_has_sent() -> None:
 
         assert type(await error_of(client.create_transfer(transfer("t1")))) is OutcomeUnknown
         assert type(await error_of(client.create_transfer(transfer("t2")))) is Rejected
+
+    run(test)
+
+
+def test_closing_does_not_deny_what_waits_behind_an_attempt_with_the_same_id() -> None:
+    async def test(node: Peer, client: AsyncClient) -> None:
+        node.usual, calls = carry_out_in_silence, []
+        for id_ in ("t1", "t2", "t1", "t3"):
+            calls.append(asyncio.create_task(error_of(client.create_transfer(transfer(id_)))))
+            await node.wait_for_requests(min(len(calls), REQUESTS_IN_FLIGHT_MAX))
+        await asyncio.sleep(0)
+
+        await client.close()
+
+        assert [type(await call) for call in calls] == [OutcomeUnknown] * 3 + [NotCommitted]
+
+    run(test)
+
+
+def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_keeps_their_ids() -> None:
+    """Seed 110005121: the deadline and the next attempt came in one turn of the event loop."""
+
+    async def test(node: Peer, client: AsyncClient) -> None:
+        node.usual = carry_out_in_silence
+        call = asyncio.create_task(client.create_transfer(transfer("t1")))
+        await node.wait_for_requests(1)
+        (shared,) = client.transfer_creation._lane._in_flight
+
+        call.cancel()
+
+        with pytest.raises(ClientError):
+            shared.params()
+        assert shared.ids() == {"t1"}
 
     run(test)
 
