@@ -261,7 +261,8 @@ class _Scan:
                 is_known = segment.first_index <= self.durable_index
                 start = segment.offset_of(self.durable_index + 1) if is_known else 0
                 segment.file.pwrite(segment.file.pread(segment.end - start, start), start)
-                segment.file.fdatasync()
+            # Older ones too: a process may have been killed between a repair and its fsync.
+            segment.file.fdatasync()
         self.disk.fsync_folder("journal")
         last_index = self.next_index - 1
         if last_index > self.marks.now.synced_index:

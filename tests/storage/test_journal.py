@@ -9,6 +9,7 @@ import pytest
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.journal import Entry, Journal, JournalOptions
+from raftpay.storage.segment import segment_name
 from raftpay.storage.sim_disk import SimDisk
 from tests.storage.twin import TINY
 
@@ -53,6 +54,18 @@ def test_entries_come_back_after_reopening(disk: Disk) -> None:
     assert again.recovery.entries == 100
     assert str(again.recovery).startswith("100 entries in ")
     again.close()
+
+
+def test_a_repair_that_a_killed_process_did_not_sync_is_synced_at_the_next_start() -> None:
+    disk = SimDisk()
+    killed = filled(disk, 100)
+    killed.sync()
+    killed.rewrite(2, [killed.entry(2).payload])
+    assert not disk.is_synced(segment_name(1))
+
+    Journal.open(disk, TINY)
+
+    assert disk.is_synced(segment_name(1))
 
 
 @pytest.mark.parametrize("size", [0, 1, 7, 8, 9, 5000, 3 * MIB])
