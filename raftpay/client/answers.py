@@ -42,14 +42,11 @@ class ResultTable(Generic[ResultKind]):
         self.members: Final[tuple[ResultKind, ...]] = tuple(sorted(kind, key=int))
         assert [int(member) for member in self.members] == list(range(len(self.members)))
         self._known: Final = bytes(range(len(self.members)))
-        self._ok: Final = bytes(int(member) for member in self.members if member.is_ok)
+        self.ok: Final = bytes(int(member) for member in self.members if member.is_ok)
 
     def unknown_in(self, numbers: bytes) -> bytes:
         """The numbers that this release has no name for."""
         return numbers.translate(None, self._known)
-
-    def are_ok(self, numbers: bytes) -> bool:
-        return not numbers.translate(None, self._ok)
 
 
 ACCOUNT_RESULTS: Final = ResultTable(CreateAccountResult)
@@ -59,29 +56,24 @@ ACCESS_RESULTS: Final = ResultTable(AccessResult)
 
 
 class Outcomes(Sequence[Outcome[ResultKind]]):
-    """One Outcome per event sent, in order. Takes a byte per event; each Outcome is created on access."""
+    """One Outcome per event sent, in order. Takes a byte per event; each Outcome is created on access.
 
-    __slots__ = ("_numbers", "_parts", "_starts", "_table")
+    are_ok: whether every event is in effect.
+    numbers: the result numbers, a byte each, to count them or pass them on.
+    """
+
+    __slots__ = ("_parts", "_starts", "_table", "are_ok", "numbers")
 
     def __init__(self, table: ResultTable[ResultKind], parts: Sequence[tuple[int, bytes]]) -> None:
         """parts: for each request that carried the events, the time of its first event and its result numbers."""
         self._table, self._parts = table, parts
         # _starts: the position of each part's first event.
         if len(parts) == 1:
-            self._numbers, self._starts = parts[0][1], [0]
+            self.numbers, self._starts = parts[0][1], [0]
         else:
-            self._numbers = b"".join(numbers for _, numbers in parts)
+            self.numbers = b"".join(numbers for _, numbers in parts)
             self._starts = [0, *accumulate(len(numbers) for _, numbers in parts)]
-
-    @property
-    def numbers(self) -> bytes:
-        """The result numbers, a byte each, to count them or pass them on."""
-        return self._numbers
-
-    @property
-    def are_ok(self) -> bool:
-        """Whether every event is in effect. Cheap for any number of events."""
-        return self._table.are_ok(self._numbers)
+        self.are_ok: Final = not self.numbers.lstrip(table.ok)
 
     def refused(self) -> Iterator[tuple[int, Outcome[ResultKind]]]:
         """The events that are not in effect: position in the request, and why."""
@@ -89,7 +81,7 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
             yield from ((index, outcome) for index, outcome in enumerate(self) if not outcome.is_ok)
 
     def __len__(self) -> int:
-        return len(self._numbers)
+        return len(self.numbers)
 
     @overload
     def __getitem__(self, index: int) -> Outcome[ResultKind]: ...
@@ -98,8 +90,8 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
     def __getitem__(self, index: int | slice) -> Outcome[ResultKind] | list[Outcome[ResultKind]]:
         if isinstance(index, slice):
             return [self[position] for position in range(*index.indices(len(self)))]
-        number = self._numbers[index]
-        position = index if index >= 0 else index + len(self._numbers)
+        number = self.numbers[index]
+        position = index if index >= 0 else index + len(self.numbers)
         part = bisect_right(self._starts, position) - 1
         return Outcome(self._table.members[number], self._parts[part][0] + position - self._starts[part])
 

@@ -98,7 +98,7 @@ class EventBatch(Struct, frozen=True, gc=False):
 
     def ids(self) -> list[str]:
         """The ids of its events. Decoded on demand, because they are needed only after a failure."""
-        return [event.id for event in _NAMES.decode(join_events([self]))]
+        return [event.id for event in _NAMES.decode(join_events([self.body], self.count))]
 
 
 def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[EventBatch]:
@@ -213,13 +213,9 @@ def header_length(count: int) -> int:
     return 1 if count < 16 else 3 if count < 65_536 else 5
 
 
-def join_events(batches: Sequence[EventBatch]) -> bytes:
-    """The msgpack array of all their events, in order."""
-    count, bodies = 0, []
-    for batch in batches:
-        count += batch.count
-        bodies.append(batch.body)
-    header = bytes([0x90 | count]) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
+def join_events(bodies: Sequence[bytes], count: int) -> bytes:
+    """The msgpack array of the events of several batches, in order. count: of all events."""
+    header = (0x90 | count).to_bytes() if count < 16 else b"\xdc" + count.to_bytes(2)
     assert count <= BATCH_EVENTS_MAX
     return b"".join([header, *bodies])
 

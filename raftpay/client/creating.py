@@ -51,10 +51,12 @@ class Creation(Generic[Event, ResultKind]):
             self.check_denial(error, events, sent_before=sent_before)
             raise
         outcomes = Outcomes(self.kind.results, answers)
+        if outcomes.are_ok:
+            return outcomes
         if self.kind.results.unknown_in(outcomes.numbers):
             self.doubt(events)
             check_known(self.kind.results, outcomes.numbers)
-        if self.doubts and not outcomes.are_ok:
+        if self.doubts:
             refused = outcomes.refused()
             self.doubts.settle(events[place].id for place, one in refused if one.result.result_class is STATE)
         return outcomes

@@ -8,7 +8,11 @@ calls are sent again one by one, so that none is refused for another's events.
 import asyncio
 from collections import deque
 from collections.abc import Sequence
+from functools import partial
+from math import inf
 from typing import Any, Final
+
+from msgspec import Struct
 
 from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch, join_events
 from raftpay.client.attempts import carry, try_send
@@ -24,25 +28,27 @@ from raftpay.wire.rpc import RpcResponse, decode_value
 REQUESTS_IN_FLIGHT_MAX: Final = 2
 # In the queue; beyond it, calls are refused at once.
 WAITING_EVENTS_MAX: Final = 1_000_000
+# Calls are searched for passed deadlines no more often than this, because there may be very many.
+EXPIRE_EVERY_S: Final = 0.01
 
 # Result numbers of one call's events, and the time of the first.
 Answer = tuple[int, bytes]
 
 
-class Call:
-    """One caller waiting for the results of its events."""
+class Call(Struct, eq=False):
+    """One caller waiting for the results of its events.
 
-    __slots__ = ("batch", "deadline_s", "done", "is_alone", "shared", "timer")
+    is_alone: it must not share a request: because of its flags, or because a node rejected the request that it shared.
+    ends_s: when its deadline has passed, on the loop's clock.
+    shared: the request that carries it; None while it is queued.
+    """
 
-    def __init__(self, batch: EventBatch, deadline_s: float, loop: asyncio.AbstractEventLoop) -> None:
-        self.batch: Final = batch
-        # It must not share a request: because of its flags, or because a node rejected the request that it shared.
-        self.is_alone = batch.is_alone
-        self.deadline_s: Final = deadline_s
-        self.done: Final[asyncio.Future[Answer]] = loop.create_future()
-        self.timer: asyncio.TimerHandle | None = None
-        # The request that carries it; None while it is queued.
-        self.shared: SharedRequest | None = None
+    batch: EventBatch
+    is_alone: bool
+    deadline_s: float
+    ends_s: float
+    done: asyncio.Future[Answer]
+    shared: "SharedRequest | None" = None
 
     def fail(self, error: ClientError) -> None:
         if not self.done.done():
@@ -52,11 +58,12 @@ class Call:
 class SharedRequest:
     """Calls that travel together, and the effort that carries them."""
 
-    __slots__ = ("_ids", "calls", "effort", "task", "waiting_count")
+    __slots__ = ("_ids", "calls", "effort", "event_count", "task", "waiting_count")
 
     def __init__(self, calls: list[Call], effort: Effort) -> None:
         # All of them until the next attempt, which drops those that gave up. The reply matches what was sent last.
         self.calls = calls
+        self.event_count = 0
         # Calls whose callers are still waiting.
         self.waiting_count = len(calls)
         self.effort = effort
@@ -71,8 +78,11 @@ class SharedRequest:
             self.ids()  # Kept, with those of the calls that are dropped.
         if not calls:
             raise self.effort.closed()
-        self.calls = calls
-        return (join_events([call.batch for call in self.calls]),)
+        self.calls, self.event_count, bodies = calls, 0, []
+        for call in calls:
+            self.event_count += call.batch.count
+            bodies.append(call.batch.body)
+        return (join_events(bodies, self.event_count),)
 
     def waited_for(self) -> list[Call]:
         return [call for call in self.calls if not call.done.done()]
@@ -129,6 +139,10 @@ class Lane:
         # Events of queued calls that are still waited for.
         self._waiting_events = 0
         self._in_flight: set[SharedRequest] = set()
+        # All calls, and one timer for their deadlines: it is due no later than the first of them.
+        self._calls: dict[Call, None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_due_s = inf
         self._is_flush_due = False
         # The last request carried one call and nothing waited: a lone caller need not wait for company.
         self._is_lone_caller = False
@@ -141,19 +155,20 @@ class Lane:
                 f"{WAITING_EVENTS_MAX} may",
                 "It did not happen: send it again when others are done",
             )
-        call = Call(batch, deadline_s, self._loop)
-        call.timer = self._loop.call_later(deadline_s, self._expire, call)
+        call = Call(batch, batch.is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future())
+        self._calls[call] = None
+        if call.ends_s < self._timer_due_s:
+            self._set_timer(call.ends_s)
         self._queue.append(call)
         self._waiting_events += batch.count
         self._flush_soon()
-        is_told = False
         try:
-            answer = await call.done
-            is_told = True
-            return answer
+            return await call.done
+        except BaseException:
+            self._leave(call)
+            raise
         finally:
-            call.timer.cancel()
-            self._leave(call, is_told=is_told)
+            del self._calls[call]
             del call  # It has the error, whose traceback would keep it.
 
     def is_under_way(self, ids: list[str]) -> bool:
@@ -162,6 +177,7 @@ class Lane:
 
     async def close(self) -> None:
         """Fail every waiting call, saying truthfully whether it may have happened."""
+        self._set_timer(inf)
         tasks = [shared.task for shared in self._in_flight if shared.task is not None]
         for call in self._queue:
             call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", "It did not happen"))
@@ -182,26 +198,20 @@ class Lane:
 
     def _flush(self) -> None:
         self._is_flush_due = False
-        while len(self._in_flight) < REQUESTS_IN_FLIGHT_MAX:
+        while self._queue and len(self._in_flight) < REQUESTS_IN_FLIGHT_MAX:
             calls = take_together(self._queue)
             if not calls:
                 return
             self._start(calls)
 
     def _start(self, calls: list[Call]) -> None:
-        shared = SharedRequest(calls, self._effort())
+        shared = SharedRequest(calls, Effort(self._method, Kind.ONCE, self._router, wants_leader=True))
         self._in_flight.add(shared)
         for call in calls:
             self._waiting_events -= call.batch.count
             call.shared = shared
-        is_sent = try_send(
-            self._connections, shared.effort, shared.params, lambda ending: self._first_attempt_ended(shared, ending)
-        )
-        if not is_sent:
+        if not try_send(self._connections, shared.effort, shared.params, partial(self._first_attempt_ended, shared)):
             shared.task = self._loop.create_task(self._carry(shared, None))
-
-    def _effort(self) -> Effort:
-        return Effort(self._method, Kind.ONCE, self._router, wants_leader=True)
 
     def _first_attempt_ended(self, shared: SharedRequest, ending: Ending) -> None:
         """The common case, which needs no task: one successful attempt on an open connection."""
@@ -248,9 +258,8 @@ class Lane:
         """Distribute the results to the calls, in the order in which their events were sent."""
         try:
             timestamp, numbers = decode_value(self._operation.reply_decoder, response.result)
-            expected = sum(call.batch.count for call in shared.calls)
-            if len(numbers) != expected:
-                raise ProtocolError(f"{len(numbers)} results came for {expected} events")
+            if len(numbers) != shared.event_count:
+                raise ProtocolError(f"{len(numbers)} results came for {shared.event_count} events")
         except ProtocolError as error:
             self._fail(shared, shared.effort.not_understood(f"the answer cannot be read: {error}"))
             return
@@ -266,6 +275,22 @@ class Lane:
         self._is_lone_caller = len(shared.calls) == 1 and not self._queue
         self._flush_soon()
 
+    def _set_timer(self, due_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_due_s = due_s
+        self._timer = None if due_s == inf else self._loop.call_at(due_s, self._expire_due)
+
+    def _expire_due(self) -> None:
+        # A timer may fire a little early.
+        now_s, next_s = max(self._loop.time(), self._timer_due_s), inf
+        for call in self._calls:
+            if call.ends_s <= now_s:
+                self._expire(call)
+            elif call.ends_s < next_s:
+                next_s = call.ends_s
+        self._set_timer(max(next_s, self._loop.time() + EXPIRE_EVERY_S))
+
     def _expire(self, call: Call) -> None:
         if call.shared is not None:
             call.fail(call.shared.effort.out_of_time(call.deadline_s))
@@ -278,8 +303,8 @@ class Lane:
             )
         )
 
-    def _leave(self, call: Call, *, is_told: bool) -> None:
-        """The caller has gone, with its results or without. A queued call is dropped when its turn comes."""
+    def _leave(self, call: Call) -> None:
+        """The caller has gone without its results. A queued call is dropped when its turn comes."""
         if call.done.done() and not call.done.cancelled():
             # Marks it as read: a caller cancelled at the moment of its deadline leaves an exception behind.
             call.done.exception()
@@ -287,7 +312,7 @@ class Lane:
         if shared is None:
             self._waiting_events -= call.batch.count
             return
-        if not is_told and shared.effort.may_have_happened:
+        if shared.effort.may_have_happened:
             self._doubts.add(call.batch.ids())
         shared.waiting_count -= 1
         if not shared.waiting_count and shared in self._in_flight:

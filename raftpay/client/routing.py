@@ -103,9 +103,10 @@ class Router:
     def found_leader(self, address: str) -> None:
         """It has just replied as leader."""
         self.leader = address
-        waiting, self.on_found = self.on_found, {}
-        for go_on in waiting:
-            go_on()
+        if self.on_found:
+            waiting, self.on_found = self.on_found, {}
+            for go_on in waiting:
+                go_on()
 
     def choose(self, tried: set[str], *, wants_leader: bool) -> str | None:
         """The next address for a request that has tried those in `tried`, or None if it has tried all."""
@@ -171,7 +172,7 @@ class Effort:
         self._wants_leader = wants_leader
         self._aimed = aimed
         # The address of the current or the next attempt.
-        self.address: str = aimed or self._any_address()
+        self.address: str = aimed or (wants_leader and router.leader) or self._any_address()
         # An attempt was written and its response is awaited.
         self._is_open = False
         # An attempt succeeded, or ended without a response, or with one that leaves the outcome open.

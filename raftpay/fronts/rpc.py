@@ -207,19 +207,20 @@ class _Connection(asyncio.Protocol):
         if self._transport.is_closing():
             return
         if not self._responses:
-            self._loop.call_soon(self._flush)
+            self._front.flush_soon(self)
         self._responses.append(response)
         self._responses_bytes += len(response)
         if self.caller is STRANGER:
             self.close()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Write the responses of this turn."""
         if self._responses:
             responses, self._responses, self._responses_bytes = self._responses, [], 0
             self._transport.write(responses[0] if len(responses) == 1 else b"".join(responses))
         if self._backlog:
             self._work_off()
-        else:
+        elif not self._is_reading:
             self._set_reading()
 
     def _set_reading(self) -> None:
@@ -270,6 +271,8 @@ class ClientFront:
         self.patience = Patience(limits)
         # Clients that have sent much, in the order of their next turns.
         self._resting: deque[_Connection] = deque()
+        # Clients with responses of this turn.
+        self._answered: list[_Connection] = []
         self._hang_ups = Repeats()
         self._look_timer: asyncio.TimerHandle | None = None
 
@@ -351,6 +354,17 @@ class ClientFront:
         if (timer := self._strangers.pop(connection, None)) is not None:
             timer.cancel()
         self.patience.forget(connection)
+
+    def flush_soon(self, connection: _Connection) -> None:
+        """Have it write its responses at the end of this turn."""
+        if not self._answered:
+            self.loop.call_soon(self._flush)
+        self._answered.append(connection)
+
+    def _flush(self) -> None:
+        answered, self._answered = self._answered, []
+        for connection in answered:
+            connection.flush()
 
     def rest(self, connection: _Connection) -> None:
         """Let it send more when it is its turn again."""

@@ -27,6 +27,8 @@ class Applier:
         apply: Callable[[int, bytes], object],
     ) -> None:
         self._log, self._stock, self.prepare, self.apply = log, stock, prepare, apply
+        # Applying has begun up to here, and goes on slice by slice.
+        self.due_index = 0
         # The next entry is not ready yet; each slice prepares it a bit further.
         self._is_preparing = False
         # Entries proposed here and not answered yet.
@@ -48,9 +50,10 @@ class Applier:
     def advance(self) -> None:
         """Apply some of what is committed. Raises EngineStoppedError if that is impossible (S8, S18)."""
         stock = self._stock
-        if not stock.has_unapplied:
-            return
         first, last = stock.applied_index + 1, stock.commit_index
+        if first > last:
+            return
+        self.due_index = last
         for entry in self._log.committed(first, first if self._is_preparing else last):
             kind, command = entry.payload[:1], entry.payload[1:]
             # A configuration has been in force since its entry was appended.

@@ -44,6 +44,7 @@ class Driver:
         self._timer: asyncio.TimerHandle | None = None
         # Wakes all waiters after every step; stays set when there will be no more steps.
         self._stepped = asyncio.Event()
+        self._waiters = 0
 
     def start(self, syncs: SyncsOf) -> None:
         self._syncs = syncs(self._loop, self._sync_done)
@@ -60,7 +61,7 @@ class Driver:
         self._stepped.set()
 
     def act(self, act: Callable[..., None], *args: object) -> None:
-        """Call the engine, and step soon after. A fatal error stops it."""
+        """Call the engine, and step soon after if that has left anything to do. A fatal error stops it."""
         if self.failure.done():
             return
         try:
@@ -70,7 +71,13 @@ class Driver:
         except Exception as error:  # noqa: BLE001  as in _step; asyncio would swallow some of them, OSError for one
             self.fail(error)
             return
-        self._step_soon()
+        if not self._is_step_due and self._has_work():
+            self._step_soon()
+
+    def _has_work(self) -> bool:
+        journal, engine = self._journal, self._engine
+        needs_sync = not self._is_syncing and journal.synced_index < journal.last_index
+        return needs_sync or engine.is_behind or engine.reads.is_waiting or self._waiters > 0
 
     def _step_soon(self) -> None:
         if not self._is_step_due:
@@ -91,20 +98,21 @@ class Driver:
             if is_timer:
                 self._engine.tick()
                 self._on_tick()
-            elif self._is_acknowledging and self._engine.role == FOLLOWER:
+                self.sync()
+            elif self._is_acknowledging and self._engine.stock.role == FOLLOWER:
                 # Applying now would delay the fsync thread (the GIL), and thus the leader's reply. The end of this
                 # fsync triggers another step.
                 self._is_acknowledging = False
                 return
             else:
                 self._engine.advance()
-            self.sync()
         except Exception as error:  # noqa: BLE001  the outermost frame of the engine, where it stops for good
             self.fail(error)
             return
-        self._stepped.set()
-        self._stepped.clear()
-        if self._engine.has_unapplied:
+        if self._waiters:
+            self._stepped.set()
+            self._stepped.clear()
+        if self._engine.is_behind:
             # A long log is applied in slices, so that messages and heartbeats are handled in between.
             self._step_soon()
 
@@ -137,7 +145,11 @@ class Driver:
         while not is_met():
             if self._stepped.is_set():
                 raise LeadershipLostError("this node has stopped")
-            await self._stepped.wait()
+            self._waiters += 1
+            try:
+                await self._stepped.wait()
+            finally:
+                self._waiters -= 1
 
     def fail(self, error: Exception) -> None:
         """Stop for good: no more messages, no more acknowledgements."""

@@ -134,7 +134,7 @@ class Elections:
         term, journal = self._stock.term + 1, self._log.journal
         self._pre_vote = (term, set())
         question = PreVote(term, journal.last_index, journal.last_term)
-        return [(peer, question) for peer in self._membership.other_voters if self._stock.is_connected(peer)]
+        return [(peer, question) for peer in self._membership.other_voters if peer in self._stock.reached]
 
     def answer_pre_vote(self, message: PreVote) -> PreVoteReply:
         term, journal = self._stock.term, self._log.journal

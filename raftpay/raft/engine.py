@@ -11,6 +11,7 @@ passes by `tick`. The journal is written at once; the caller fsyncs it and then 
 import random
 import time
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from raftpay.errors import DiskFullError, EngineStoppedError, NotLeaderError
 from raftpay.raft.applying import Applier, Done
@@ -51,6 +52,9 @@ from raftpay.storage.snapshots import SnapshotInfo
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
 
+# A follower applies so much log in about a millisecond.
+DEFERRED_BYTES_MAX: Final = 64 * 1024
+
 
 class Engine:
     """One member of the group.
@@ -88,8 +92,8 @@ class Engine:
         self.stock = StockEngine(options, log, self._role_changed)
         self.membership = Membership(options, log)
         self.pace = self.membership.pace
-        self._reads = Reads(first_number=rng.getrandbits(48))
-        self.elections = Elections(self.stock, log, self.membership, self._reads, rng)
+        self.reads = Reads(first_number=rng.getrandbits(48))
+        self.elections = Elections(self.stock, log, self.membership, self.reads, rng)
         self.replication = Replication(options, log, self.stock, self.membership)
         self.changes = MemberChanges(log, self.stock, self.membership, self.replication, self._add)
         self.following = Following(log, self.stock)
@@ -133,9 +137,18 @@ class Engine:
         return self.log.journal.last_index
 
     @property
-    def has_unapplied(self) -> bool:
-        """Whether committed entries are waiting to be applied."""
-        return self.stock.has_unapplied
+    def is_behind(self) -> bool:
+        """Whether committed entries should be applied now.
+
+        A follower leaves a few to the next tick, unless a read waits for them: together they take half of the time.
+        """
+        stock = self.stock
+        return stock.applied_index < stock.commit_index and (
+            stock.role == LEADER
+            or stock.applied_index < self.applier.due_index
+            or self.reads.is_waiting
+            or self.log.journal.bytes_after(stock.applied_index) > DEFERRED_BYTES_MAX
+        )
 
     @property
     def is_ready(self) -> bool:
@@ -184,12 +197,12 @@ class Engine:
         self.stock.disconnected(peer)
         self.notes.clocks.forget(peer)
         if peer == self.leader:
-            self._reads.abandon(peer)
+            self.reads.abandon(peer)
 
     def peer_hung_up(self, peer: str) -> None:
         """The peer closed its connection to us. If it led, it is gone: stand for election soon.
 
-        A node with committed entries left to apply could not serve at once, and leaves the first try to the others.
+        A node with many committed entries left to apply could not serve at once, and leaves the first try to the others.
         """
         self.membership.heard.discard(peer)
         is_led = self.leader == peer
@@ -197,7 +210,7 @@ class Engine:
             self.replication.note_promises()
             self.membership.promises.save()
         if is_led:
-            self.elections.leader_hung_up(may_stand=not self.has_unapplied)
+            self.elections.leader_hung_up(may_stand=not self.is_behind)
 
     def receiving(self, peer: str) -> None:
         """Part of a long message has arrived."""
@@ -225,15 +238,16 @@ class Engine:
         self.changes.tick()
 
     def advance(self) -> None:
-        """Do what an event has made possible: commit, apply, answer reads. The rest needs a tick."""
-        self._commit()
-        self.applier.advance()
+        """Do what an event has made possible: apply, answer reads. The rest needs a tick."""
+        if self.is_behind:
+            self.applier.advance()
         self._advance_reads()
 
     def synced(self) -> None:
-        """An fsync of the journal has ended: send the acknowledgement that waited for it (D1)."""
-        reply = self.following.synced()
-        if reply is not None:
+        """An fsync of the journal has ended: count it, or send the acknowledgement that waited for it (D1)."""
+        if self.stock.role == LEADER:
+            self._commit()
+        elif (reply := self.following.synced()) is not None:
             self._send(self.following.leader, reply)
 
     def _commit(self) -> None:
@@ -258,7 +272,7 @@ class Engine:
         done is called once, with the result of apply, or with LeadershipLostError if this node will not learn it.
         Raises NotLeaderError or DiskFullError with nothing written.
         """
-        if not self.is_ready:
+        if not self.stock.is_ready:
             raise NotLeaderError(self.leader)
         return self._add(REGULAR + payload, done)
 
@@ -283,15 +297,15 @@ class Engine:
         leader = self.leader
         if self.may_answer:
             self._confirm_read(
-                lambda index: self._reads.wait_applied(index, done) if index else done(NotLeaderError(self.leader))
+                lambda index: self.reads.wait_applied(index, done) if index else done(NotLeaderError(self.leader))
             )
-        elif self.role == FOLLOWER and leader is not None and self.stock.is_connected(leader):
-            self._send(leader, ReadIndex(self._reads.ask(done)))
+        elif self.role == FOLLOWER and leader is not None and leader in self.stock.reached:
+            self._send(leader, ReadIndex(self.reads.ask(done)))
         else:
             done(NotLeaderError(leader))
 
     def _confirm_read(self, confirmed: Callable[[int], None]) -> None:
-        self._reads.confirm(self.replication.begin_round(), self.commit_index, confirmed)
+        self.reads.confirm(self.replication.begin_round(), self.commit_index, confirmed)
         self._send_heartbeats(self.replication.connected())
 
     def _on_read_index(self, peer: str, message: ReadIndex) -> None:
@@ -301,8 +315,8 @@ class Engine:
             self._send(peer, ReadIndexReply(message.number, 0))
 
     def _advance_reads(self) -> None:
-        if self._reads.is_waiting:
-            self._reads.advance(self.replication.confirmed_round() if self.role == LEADER else 0, self.applied_index)
+        if self.reads.is_waiting:
+            self.reads.advance(self.replication.confirmed_round() if self.role == LEADER else 0, self.applied_index)
 
     # ---- messages ---------------------------------------------------------------------------------------------------
 
@@ -314,6 +328,8 @@ class Engine:
             case AppendReply():
                 if self.elections.is_followed_by(peer, message.term):
                     self._send_all(self.replication.answered(peer, message))
+                    if message.match_index > self.stock.commit_index:
+                        self._commit()
             case Heartbeat():
                 self._on_heartbeat(peer, message)
             case HeartbeatReply():
@@ -332,7 +348,7 @@ class Engine:
             case ReadIndex():
                 self._on_read_index(peer, message)
             case ReadIndexReply():
-                self._reads.answered(message.number, message.read_index, self.applied_index)
+                self.reads.answered(message.number, message.read_index, self.applied_index)
             case SnapshotOffer():
                 self._on_snapshot_offer(peer, message)
             case Founding():
@@ -408,7 +424,7 @@ class Engine:
             self.replication.end()
             if self.snapshots is not None:
                 self.snapshots.compaction.pinned = None
-        self._reads.abandon(None)
+        self.reads.abandon(None)
         self._on_role(role)
 
     # ---- snapshots (Raft paper 7) -----------------------------------------------------------------------------------
@@ -442,7 +458,7 @@ class Engine:
         self.stock.applied_index = info.index
         self._commit_to(info.index)
         self.applier.abandon()  # S14: proposals covered by the snapshot are answered as unknown.
-        self._reads.advance(0, self.applied_index)
+        self.reads.advance(0, self.applied_index)
         if self.leader is not None and self.role == FOLLOWER:
             self.following.verify(info.index)
             self._send(self.leader, self.following.acknowledge())

@@ -129,7 +129,7 @@ class Handover:
             self._no_doubt_s = now()
         elif now() - self._no_doubt_s >= _DOUBT_EVERY_S:
             # Whether or not everything is committed: that may take the very members that have to be filled.
-            connected = filter(engine.stock.is_connected, engine.membership.other_voters)
+            connected = [name for name in engine.membership.other_voters if name in engine.stock.reached]
             level = [name for name in connected if engine.match_index(name) == engine.last_index]
             self._ask("the books of this node may be wrong", level, _DOUBT_EVERY_S)
 

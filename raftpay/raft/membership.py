@@ -138,7 +138,8 @@ class Membership:
         return peer in self._counted
 
     def is_member(self, peer: str) -> bool:
-        return not self.members or peer in self.members
+        members = self._log.configurations.members
+        return not members or peer in members
 
     def is_majority(self, names: Iterable[str]) -> bool:
         """Whether these others, plus this node if it counts, are a majority of the voters."""
@@ -151,7 +152,8 @@ class Membership:
         if self._counts_self:
             reached.append(own)
         needed = self._voters_count // 2 + 1
-        return sorted(reached, reverse=True)[needed - 1] if len(reached) >= needed else 0
+        reached.sort()
+        return reached[-needed] if len(reached) >= needed else 0
 
     def measured(self, peer: str, round_trip_us: int) -> None:
         """A heartbeat and its reply took so long. The leader uses the round trip of its nearest majority."""

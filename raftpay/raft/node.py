@@ -164,16 +164,17 @@ class RaftNode:
 
     @property
     def role(self) -> str:
-        return ROLE_NAMES[self._engine.role]
+        return ROLE_NAMES[self._engine.stock.role]
 
     @property
     def standing(self) -> tuple[int, int, int, int]:
         """Role, term, commit index, index of the members: cheap to poll for changes."""
-        return *self._engine.stock.standing, self._engine.log.configurations.index
+        stock = self._engine.stock
+        return stock.role, stock.term, stock.commit_index, self._engine.log.configurations.index
 
     @property
     def leader(self) -> str | None:
-        return self._engine.leader
+        return self._engine.stock.leader
 
     @property
     def is_ready(self) -> bool:
@@ -185,15 +186,15 @@ class RaftNode:
 
     @property
     def term(self) -> int:
-        return self._engine.term
+        return self._engine.stock.term
 
     @property
     def commit_index(self) -> int:
-        return self._engine.commit_index
+        return self._engine.stock.commit_index
 
     @property
     def applied_index(self) -> int:
-        return self._engine.applied_index
+        return self._engine.stock.applied_index
 
     @property
     def last_index(self) -> int:
@@ -250,7 +251,7 @@ class RaftNode:
     def peers(self) -> list[PeerStatus]:
         engine, membership = self._engine, self._engine.membership
         return [
-            PeerStatus(name, name in membership.other_voters, engine.stock.is_connected(name), engine.match_index(name))
+            PeerStatus(name, name in membership.other_voters, name in engine.stock.reached, engine.match_index(name))
             for name in membership.others
         ]
 

@@ -5,6 +5,7 @@ The engine passes the notes on; clocks.py and books.py draw the conclusions.
 
 import logging
 from collections.abc import Callable, Iterable
+from typing import Final
 
 from raftpay.errors import ClockError
 from raftpay.raft.books import Books
@@ -16,6 +17,9 @@ from raftpay.raft.options import RaftOptions
 
 logger = logging.getLogger("raftpay.raft")
 
+# Not for each command: in between, the cluster's time goes on with the monotonic clock.
+_COMPARE_EVERY_NS: Final = 10_000_000
+
 
 class Notes:
     """The notes that one node sends and receives. wall_ns: its wall clock."""
@@ -24,6 +28,8 @@ class Notes:
         self._name, self._membership = options.name, membership
         self.clocks = Clocks(options.name, int(options.clock_error_max_s * 5e8), wall_ns, _steady_ns)
         self._has_heard = False
+        # When the clocks were last compared, by the monotonic clock, and how far the cluster's time was ahead of that.
+        self._compared: tuple[int, int] | None = None
         self.books = Books(options.name, self._is_majority)
         self._doubt = ""
 
@@ -51,7 +57,12 @@ class Notes:
 
     def time_ns(self) -> int:
         """The cluster's time, for a leader. Raises ClockError."""
-        return self.clocks.time_ns(self._is_majority)
+        steady_ns = _steady_ns()
+        if self._compared is None or steady_ns - self._compared[0] > _COMPARE_EVERY_NS:
+            time_ns = self.clocks.time_ns(self._is_majority)
+            self._compared = steady_ns, time_ns - steady_ns
+            return time_ns
+        return steady_ns + self._compared[1]
 
     @property
     def has_heard(self) -> bool:

@@ -24,19 +24,12 @@ class Pace:
         self._options = options
         self.round_trip_us = 0
         self.round_trips_us: dict[str, int] = {}
-        self._factor = 1.0
+        self._scale(1.0)
 
-    @property
-    def heartbeat_s(self) -> float:
-        return self._options.heartbeat_s * self._factor
-
-    @property
-    def election_timeout_min_s(self) -> float:
-        return self._options.election_timeout_min_s * self._factor
-
-    @property
-    def election_timeout_max_s(self) -> float:
-        return self._options.election_timeout_max_s * self._factor
+    def _scale(self, factor: float) -> None:
+        self.heartbeat_s = self._options.heartbeat_s * factor
+        self.election_timeout_min_s = self._options.election_timeout_min_s * factor
+        self.election_timeout_max_s = self._options.election_timeout_max_s * factor
 
     def measured(self, peer: str, round_trip_us: int) -> None:
         """A heartbeat and its reply took so long."""
@@ -49,4 +42,4 @@ class Pace:
             return
         self.round_trip_us = round_trip_us
         needed_s = self._options.election_round_trips_min * round_trip_us / 1e6
-        self._factor = min(FACTOR_MAX, max(1.0, needed_s / self._options.election_timeout_min_s))
+        self._scale(min(FACTOR_MAX, max(1.0, needed_s / self._options.election_timeout_min_s)))

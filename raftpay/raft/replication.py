@@ -144,7 +144,7 @@ class Replication:
 
     def quorum_index(self) -> int:
         """How far a majority has fsynced the log; the leader counts itself only up to its own fsync (D1)."""
-        matches = ((peer, progress.match_index) for peer, progress in self.followers.items())
+        matches = [(peer, progress.match_index) for peer, progress in self.followers.items()]
         return self._membership.reached_by_majority(self._log.journal.synced_index, matches)
 
     def committed(self) -> int:
@@ -170,7 +170,7 @@ class Replication:
 
     def connected(self) -> list[str]:
         """The followers that can be reached."""
-        return [peer for peer in self.followers if self._stock.is_connected(peer)]
+        return [peer for peer in self.followers if peer in self._stock.reached]
 
     def heartbeat(self, note: LeaderNote) -> Heartbeat:
         stock, sent_us = self._stock, int(now() * 1e6)

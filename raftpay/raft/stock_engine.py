@@ -10,6 +10,7 @@ syncobj.py in PySyncObj 0.3.17.
 """
 
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 from typing import Any, Final
 
 import pysyncobj.syncobj as stock
@@ -104,6 +105,11 @@ class _Sent(Transport):  # type: ignore[misc]  # PySyncObj ships no types
         return True
 
 
+def _alias(name: str) -> property:
+    """Another name for an attribute."""
+    return property(attrgetter(name), lambda owner, value: setattr(owner, name, value))
+
+
 # ---- the engine
 
 
@@ -115,7 +121,8 @@ class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
     def __init__(self, options: RaftOptions, log: RaftLog, on_role: Callable[[int], None]) -> None:
         self._log, self._nodes = log, dict[str, Node]()
-        self._connected: set[str] = set()
+        # The peers that can be reached.
+        self.reached: set[str] = set()
         self._may_stand = False
         self._sent = _Sent(self)
         others = [self._node(name) for name in sorted(options.peers) if name != options.name]
@@ -126,55 +133,29 @@ class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
 
     # ---- state ------------------------------------------------------------------------------------------------------
 
-    # Read many times per message, so neither converted nor read through PySyncObj's own properties.
-    _SyncObj__raftState: int
-    _SyncObj__raftCurrentTerm: int
-    _SyncObj__raftCommitIndex: int
-    _SyncObj__raftLastApplied: int
+    # Read many times per message, and by PySyncObj only on a tick: so ours are the attributes, and its own the aliases.
+    role: int
+    term: int
+    commit_index: int
+    applied_index: int
+    leader: str | None
+    _SyncObj__raftState = _alias("role")
+    _SyncObj__raftCurrentTerm = _alias("term")
+    _SyncObj__raftCommitIndex = _alias("commit_index")
+    _SyncObj__raftLastApplied = _alias("applied_index")
 
     @property
-    def role(self) -> int:
-        return self._SyncObj__raftState
+    def _SyncObj__raftLeader(self) -> Node | None:
+        return None if self.leader is None else self._node(self.leader)
 
-    @property
-    def term(self) -> int:
-        return self._SyncObj__raftCurrentTerm
-
-    @property
-    def commit_index(self) -> int:
-        return self._SyncObj__raftCommitIndex
-
-    @commit_index.setter
-    def commit_index(self, index: int) -> None:
-        self._SyncObj__raftCommitIndex = index
-
-    @property
-    def applied_index(self) -> int:
-        return self._SyncObj__raftLastApplied
-
-    @applied_index.setter
-    def applied_index(self, index: int) -> None:
-        self._SyncObj__raftLastApplied = index
-
-    @property
-    def has_unapplied(self) -> bool:
-        """Whether committed entries are waiting to be applied."""
-        return self._SyncObj__raftLastApplied < self._SyncObj__raftCommitIndex
-
-    @property
-    def standing(self) -> tuple[int, int, int]:
-        """Role, term and commit index."""
-        return self._SyncObj__raftState, self._SyncObj__raftCurrentTerm, self._SyncObj__raftCommitIndex
-
-    @property
-    def leader(self) -> str | None:
-        node: Node | None = self._SyncObj__raftLeader
-        return None if node is None else node.id
+    @_SyncObj__raftLeader.setter
+    def _SyncObj__raftLeader(self, node: Node | None) -> None:
+        self.leader = None if node is None else node.id
 
     @property
     def is_ready(self) -> bool:
         """Leads, and has applied its own no-op: then every entry of earlier terms is applied too (Raft paper 8)."""
-        return self._SyncObj__raftState == LEADER and self._SyncObj__raftLastApplied >= self._SyncObj__noopIDx
+        return self.role == LEADER and self.applied_index >= self._SyncObj__noopIDx
 
     # ---- elections --------------------------------------------------------------------------------------------------
 
@@ -220,7 +201,7 @@ class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
         self._tell(leader, type="append_entries", term=self.term, commit_index=self.commit_index, serialized=None)
 
     def forget_leader(self) -> None:
-        self._SyncObj__raftLeader = None
+        self.leader = None
 
     def step_down(self) -> None:
         self._SyncObj__setState(FOLLOWER)
@@ -257,15 +238,12 @@ class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     # ---- connections ------------------------------------------------------------------------------------------------
 
     def connected(self, peer: str) -> None:
-        self._connected.add(peer)
+        self.reached.add(peer)
         self._SyncObj__onNodeConnected(self._node(peer))
 
     def disconnected(self, peer: str) -> None:
-        self._connected.discard(peer)
+        self.reached.discard(peer)
         self._SyncObj__onNodeDisconnected(self._node(peer))
-
-    def is_connected(self, peer: str) -> bool:
-        return peer in self._connected
 
     def _node(self, name: str) -> Node:
         if name not in self._nodes:
@@ -293,7 +271,7 @@ class StockEngine(SyncObj):  # type: ignore[misc]  # PySyncObj ships no types
     def _SyncObj__setCurrentTerm(self, term: int, voted_for: str | None) -> None:
         """Stock changes term and vote in memory first: with the disk full, the node would speak in an unsaved term."""
         self._log.setCurrentTerm(term, voted_for)
-        self._SyncObj__raftCurrentTerm, self._SyncObj__votedForNodeId = term, voted_for
+        self.term, self._SyncObj__votedForNodeId = term, voted_for
 
     def _SyncObj__sendAppendEntries(self) -> None:
         """Stock sends whole backlogs without a window, and advances nextIndex whether or not a message was sent:

@@ -19,7 +19,7 @@ from typing import Final, Protocol, cast
 from raftpay.addresses import split_address
 from raftpay.errors import ProtocolError, TlsError, WireError
 from raftpay.raft import messages
-from raftpay.raft.messages import Hello, HelloReply, Message
+from raftpay.raft.messages import FileChunk, Hello, HelloReply, Message
 from raftpay.raft.options import RaftOptions
 from raftpay.wire.frames import FrameDecoder, Lane, Outbox, encode_frames
 from raftpay.wire.repeats import Repeats
@@ -43,8 +43,7 @@ class PeerEvents:
     """What the transport reports to its owner and asks it, always on the loop's thread.
 
     hello: what to tell a peer when dialling it. introduced: a peer has opened its connection to us, with its hello.
-    received: raises WireError to have the connection closed. receiving: entries or files are arriving, at least in
-        part.
+    received: raises WireError to have the connection closed. receiving: part of a message or of a file has arrived.
     connected, disconnected: our connection to the peer. hung_up: the peer's connection to us has closed.
     """
 
@@ -131,7 +130,8 @@ class _Connection(asyncio.Protocol):
                     return
                 message = messages.decode(payload)
                 self._on_message(self, message)
-                is_long = is_long or messages.lane_of(message) != Lane.URGENT
+                # Whole entries are a sign of life by themselves.
+                is_long = is_long or isinstance(message, FileChunk)
             if (is_long or self.decoder.is_amid) and not self.is_closed:
                 self._on_part(self)
         except WireError as error:
@@ -312,6 +312,7 @@ class PeerTransport:
     def __init__(self, options: RaftOptions, events: PeerEvents) -> None:
         self._options, self._events = options, events
         self.sent_bytes = 0
+        self._unsent_bytes_max = options.window_bytes_max + 2 * options.frame_bytes_max
         self._server: Listener | None = None
         # Each with its task. Empty until start.
         self._diallers: dict[str, tuple[_Dialler, asyncio.Task[None]]] = {}
@@ -381,9 +382,11 @@ class PeerTransport:
             return
         if self._encoded is None or self._encoded[0] is not message:
             self._encoded = (message, _framed(message))
-        self.sent_bytes += sum(map(len, self._encoded[1][1]))
-        limit = self._options.window_bytes_max + 2 * self._options.frame_bytes_max
-        if connection.send(*self._encoded[1]) > limit:
+        lane, frames = self._encoded[1]
+        for frame in frames:
+            self.sent_bytes += len(frame)
+        limit = self._unsent_bytes_max
+        if connection.send(lane, frames) > limit:
             logger.warning("peer does not read, connection closed peer=%s unsent_bytes_max=%d", peer, limit)
             connection.close()
 

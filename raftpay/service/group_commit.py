@@ -8,6 +8,7 @@ its calls.
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -99,8 +100,11 @@ class GroupCommit:
         """Raise NotLeaderError or ClosedBooksError unless this node may propose. Cheap, because it is called before a
         request is decoded.
         """
-        if self._is_pump_due:
-            return  # Checked in this turn of the event loop, and to be checked again before anything is proposed.
+        # Requests wait only if it was checked a moment ago, and it is checked again before any of them is proposed.
+        if not self._queue.event_count:
+            self._check_open()
+
+    def _check_open(self) -> None:
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         if not self._machine.epoch.is_open:
@@ -132,7 +136,7 @@ class GroupCommit:
             return
         self._queue.add(self._timed(call, request, is_single=is_single))
         # Not at once: everything else that arrives in this turn of the event loop belongs to the same command.
-        if not self._is_pump_due:
+        if not self._is_pump_due and self._has_room():
             self._is_pump_due = True
             self._loop.call_soon(self._pump)
 
@@ -156,20 +160,24 @@ class GroupCommit:
 
     # ---- into the log -----------------------------------------------------------------------------------------------
 
+    def _has_room(self) -> bool:
+        """Whether another command may be in flight. On a long link it need not wait for a whole round trip."""
+        more = self._raft.pace.round_trip_us // ROUND_TRIP_STEP_US
+        return len(self._in_flight) < self._commit.commands_in_flight_max + more
+
     def _pump(self) -> None:
         self._is_pump_due = False
-        # On a long link the next command need not wait for a whole round trip.
-        in_flight_max = self._commit.commands_in_flight_max + self._raft.pace.round_trip_us // ROUND_TRIP_STEP_US
-        while self._queue and len(self._in_flight) < in_flight_max:
+        while self._queue.event_count and self._has_room():
             try:
-                self.check_writable()
+                self._check_open()
             except (NotLeaderError, ClosedBooksError) as error:
                 self._refuse_queue(error)
                 break
             room_bytes = self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
             self._propose(self._queue.take_batch(self._commit.command_events_max, room_bytes))
-        self._arm_sweep()
-        self._tell_drained()
+        if not self._in_flight:
+            self._arm_sweep()
+            self._tell_drained()
 
     def _propose(self, batch: list[QueuedWrite], after: Epoch | None = None) -> bool:
         """Propose the command for these requests, or refuse their calls. Returns whether it was proposed.
@@ -190,11 +198,12 @@ class GroupCommit:
             self._tell_disk(error)
             self._refuse(batch, error)
             return False
-        self._tell_disk(None)
+        if self._is_disk_full:
+            self._tell_disk(None)
         self._proposed_count += 1
         number = self._proposed_count
         self._in_flight[number] = batch
-        future.add_done_callback(lambda future: self._applied(number, future))
+        future.add_done_callback(partial(self._applied, number))
         return True
 
     def _command(self, time: int, batch: list[QueuedWrite]) -> bytes:
@@ -280,22 +289,25 @@ class GroupCommit:
         self._tell_drained()
 
     def _role_changed(self, role: str) -> None:
+        self._stop_sweeping()
         self._pump()
 
     # ---- expiry of pending transfers while there are no requests ----------------------------------------------------
 
     def _arm_sweep(self) -> None:
         """Set a timer for the next expiry, if this node leads and nothing in flight would sweep anyway."""
-        if self._is_closed or self._in_flight or self._raft.role != "leader" or not self._machine.epoch.is_open:
+        if self._is_closed or self._in_flight:
             return
         is_in_doubt = bool(self._raft.notes.books.doubt)
+        next_sample = self._ledger.time + (DOUBT_SAMPLE_NS if is_in_doubt else IDLE_SAMPLE_NS)
+        due = min(self._ledger.next_expiry or next_sample, next_sample)
+        if self._sweep_timer is not None and self._sweep_due <= due:
+            return  # Each command puts the next sample off: a timer for each would cost more than one too early.
+        if self._raft.role != "leader" or not self._machine.epoch.is_open:
+            return
         if not self._raft.is_ready and not is_in_doubt:
             self._sweep_in(READY_TIMER_S, due=0)
         elif self._ledger.account_count:
-            next_sample = self._ledger.time + (DOUBT_SAMPLE_NS if is_in_doubt else IDLE_SAMPLE_NS)
-            due = min(self._ledger.next_expiry or next_sample, next_sample)
-            if self._sweep_timer is not None and self._sweep_due <= due:
-                return  # Each command puts the next sample off: a timer for each would cost more than one too early.
             wait_s = self._time.wait_s(due)
             if wait_s > 0:
                 self._sweep_in(min(max(wait_s, SWEEP_TIMER_MIN_S), SWEEP_TIMER_MAX_S), due)

@@ -7,9 +7,10 @@ the queue than it leaves to the others.
 """
 
 from collections import deque
-from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final
+
+from msgspec import Struct
 
 from raftpay.service.calls import Call, Outlet
 from raftpay.service.requests import CheckedRequest
@@ -19,8 +20,7 @@ _turn_of: Final = attrgetter("turn")
 _ON_TOP: Final = 8
 
 
-@dataclass(slots=True, eq=False)
-class QueuedWrite:
+class QueuedWrite(Struct, eq=False):
     """A checked request and the call waiting for its result.
 
     deadline: on the event loop's clock. is_single: answered with a single number rather than one per event.
@@ -34,8 +34,7 @@ class QueuedWrite:
     turn: int = 0
 
 
-@dataclass(slots=True)
-class _Line:
+class _Line(Struct, gc=False):
     """One connection's requests in the queue. turn: of its last request."""
 
     count: int = 0

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from raftpay.raft.messages import Hello, Message, decode, encode, lane_of
+from raftpay.raft.messages import FileChunk, Hello, Message, decode, encode, lane_of
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import HELLO_TIMEOUT_S, PeerEvents, refusal
 from raftpay.sim.loop import NodeLoop, Schedule
@@ -407,7 +407,7 @@ class Network:
         self._trace.message(sender, host.name, payload)
         message = decode(payload)
         host.events.received(sender, message)
-        if self.wires and lane_of(message) != Lane.URGENT:
+        if self.wires and isinstance(message, FileChunk):
             host.events.receiving(sender)
 
     def _delay_s(self, sender: str, receiver: str) -> float:

@@ -87,7 +87,7 @@ class WatchedRaft(RaftNode):
     def known_index(self, peer: str, incarnation: int) -> int:
         """How far it knows a peer's disk to have been; 0 if it met another one there, or is not connected."""
         promise, match_index = self._engine.membership.promises.of(peer), self._engine.match_index(peer) or 0
-        if promise.incarnation != incarnation or not self._engine.stock.is_connected(peer):
+        if promise.incarnation != incarnation or peer not in self._engine.stock.reached:
             return 0
         return max(promise.index, min(match_index, self.commit_index))
 

@@ -49,5 +49,5 @@ def test_every_result_number_has_its_member(table: object) -> None:
     numbers = bytes(range(len(table.members)))
 
     assert [int(outcome.result) for outcome in Outcomes(table, [(1, numbers)])] == list(numbers)
-    assert [table.are_ok(bytes([n])) for n in numbers] == [member.is_ok for member in table.members]
+    assert [Outcomes(table, [(1, bytes([n]))]).are_ok for n in numbers] == [member.is_ok for member in table.members]
     assert table.unknown_in(numbers + b"\xff") == b"\xff"

@@ -146,7 +146,9 @@ def test_whatever_the_fields_hold_it_is_encoded_as_it_is_or_rejected(transfers: 
     except Rejected as error:
         sent, refusal = transfers, str(error)
     else:
-        sent = [one for batch in batches for one in TRANSFER_EVENTS.decoder.decode(join_events([batch]))]
+        sent = [
+            one for batch in batches for one in TRANSFER_EVENTS.decoder.decode(join_events([batch.body], batch.count))
+        ]
         refusal = "transfers["
 
     assert sent == transfers
@@ -158,7 +160,7 @@ def test_events_of_several_calls_are_joined_into_one_array(counts: list[int]) ->
     calls = [[changed(id=f"{call}-{n}") for n in range(count)] for call, count in enumerate(counts)]
     batches = [batch for call in calls for batch in encode_events(TRANSFER_EVENTS, call)]
 
-    joined = join_events(batches)
+    joined = join_events([batch.body for batch in batches], sum(batch.count for batch in batches))
 
     assert joined == msgspec.msgpack.encode([event for call in calls for event in call])
 

@@ -183,7 +183,23 @@ def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_keeps_
 
         with pytest.raises(ClientError):
             shared.params()
-        assert shared.ids() == {"t1"}
+
+    run(test)
+
+
+def test_a_request_remembers_the_ids_of_a_call_that_it_has_dropped() -> None:
+    async def test(node: Peer, client: AsyncClient) -> None:
+        node.usual = carry_out_in_silence
+        gone, waiting = (asyncio.create_task(client.create_transfer(transfer(id_))) for id_ in ("t1", "t2"))
+        await node.wait_for_requests(1)
+        lane = client.transfer_creation._lane
+        (shared,) = lane._in_flight
+
+        gone.cancel()
+        shared.params()
+
+        assert lane.is_under_way(["t1"])
+        waiting.cancel()
 
     run(test)
 

@@ -422,8 +422,8 @@ def test_calls_are_taken_in_order_and_within_the_limits() -> None:
         loop = asyncio.get_running_loop()
         for _ in range(300):
             calls = [
-                Call(EventBatch(b"", dice.choice([1, 5, 4000, 8190]), dice.random() < 0.2), 1.0, loop)
-                for _ in range(dice.randrange(12))
+                Call(EventBatch(b"", dice.choice([1, 5, 4000, 8190]), is_alone), is_alone, 1, 1, loop.create_future())
+                for is_alone in dice.choices([True, False], [1, 4], k=dice.randrange(12))
             ]
             for call in calls:
                 if dice.random() < 0.1:

@@ -158,6 +158,8 @@ class Payers:
 
     async def _create(self, client: AsyncClient, transfers: list[Transfer]) -> int:
         outcomes = await client.create_transfers(transfers)
+        if outcomes.are_ok:
+            return len(transfers)
         refused = [outcome.result.wire_name for _, outcome in outcomes.refused()]
         self.record.errors.update(refused)
         return len(transfers) - len(refused)

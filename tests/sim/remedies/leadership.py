@@ -147,7 +147,7 @@ REMOVALS: Final = (
         "follower-asks",
         "S15",
         "a follower answers reads from what it has, without asking the leader",
-        (Edit("self._send(leader, ReadIndex(self._reads.ask(done)))", "done(None)"),),
+        (Edit("self._send(leader, ReadIndex(self.reads.ask(done)))", "done(None)"),),
     ),
     Removal(
         "follower-waits",
