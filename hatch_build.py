@@ -43,7 +43,7 @@ def compiled(source: Path) -> Path | None:
     with tempfile.TemporaryDirectory(dir=source.parent) as folder:
         translated, made = Path(folder, "module.c"), Path(folder, module.name)
         compiler = shlex.split(sysconfig.get_config_var("LDSHARED"))
-        flags = ["-O2", "-fPIC", "-I", sysconfig.get_path("include"), *shlex.split(os.environ.get("CFLAGS", ""))]
+        flags = ["-O3", "-fPIC", "-I", sysconfig.get_path("include"), *shlex.split(os.environ.get("CFLAGS", ""))]
         flags.append(f"-DRAFTPAY_SOURCE={crc32(source.read_bytes())}")
         try:
             for command in (

@@ -35,7 +35,7 @@ class Paged:
 
     def __iter__(self) -> Iterator[bytes]:
         number = first_crc = 0
-        for section in self._sections:
+        for section in map(memoryview, self._sections):
             pages: list[bytes | memoryview] = []
             for start in range(0, len(section), CONTENT_BYTES):
                 content = section[start : start + CONTENT_BYTES]

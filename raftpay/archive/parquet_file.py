@@ -153,15 +153,15 @@ def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: i
 
 def _packed(cells: Numbers) -> bytes:
     """Encodes numbers of 32 or 64 bits as DELTA_BINARY_PACKED."""
-    signed = cells.view(f"<i{cells.itemsize}")
+    signed = np.ascontiguousarray(cells).view(f"<i{cells.itemsize}")
     head = varint(_BLOCK) + varint(_BLOCK // _MINIBLOCK) + varint(len(cells)) + zigzag(int(signed[0]))
+    return head + (native.sealing.packed_deltas if native.IS_COMPILED else packed_deltas)(signed)
+
+
+def packed_deltas(signed: Numbers) -> bytes:
+    """The blocks: each has its least delta, the widths of its miniblocks, then the deltas less the least one."""
     # Differences wrap around, and so do the sums that a reader makes of them.
     deltas = np.diff(signed).astype(np.int64, copy=False)
-    return head + (native.sealing.packed_deltas if native.IS_COMPILED else packed_deltas)(deltas)
-
-
-def packed_deltas(deltas: Ints) -> bytes:
-    """The blocks: each has its least delta, the widths of its miniblocks, then the deltas less the least one."""
     if not len(deltas):
         return b""
     least: Ints = np.minimum.reduceat(deltas, np.arange(0, len(deltas), _BLOCK))

@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raftpay.archive.chain import DERIVED_FOLDER
-from raftpay.archive.ids import Key, Run
+from raftpay.archive.ids import Key, Run, lasting
 from raftpay.archive.pages import CONTENT_BYTES, Paged, PagedFile, page_multiple
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import Disk
@@ -54,8 +54,8 @@ def read_run(disk: Disk, name: str) -> tuple[Run, int, bytes]:
         if file.size() < 12 * count:
             raise CorruptionError(f"{name}: {file.size()} bytes cannot hold {count} ids")
         start = page_multiple(_HEAD.size)
-        fingerprints = np.empty(count, "<u8")
-        offsets = np.empty(count, "<u4")
+        fingerprints = lasting(count, np.uint64).view("<u8")
+        offsets = lasting(count, np.uint32).view("<u4")
         for column, at in ((fingerprints, start), (offsets, start + page_multiple(8 * count))):
             _read_into(column.view(np.uint8), pages, at)
     finally:

@@ -34,3 +34,11 @@ def forget(rows: MutableMapping[str, int], block: Block, is_kept: bytearray | No
         return
     ids = block.ids if is_kept is None else compress(block.ids, is_kept.translate(_INVERTED))
     deque(map(rows.__delitem__, filter(None, ids)), maxlen=0)
+
+
+def remember(rows: MutableMapping[str, int], block: Block) -> int:
+    """Adds the ids of the block. Returns how many it has."""
+    if native.IS_COMPILED and isinstance(rows, native.IdRows):
+        return rows.remember(block.ids, block.first)
+    rows.update((id_, row) for row, id_ in enumerate(block.ids, start=block.first) if id_)
+    return len(block.ids) - block.ids.count("")

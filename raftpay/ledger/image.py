@@ -11,10 +11,11 @@ Only ledger.py calls this. restoring.py reads images back.
 
 from array import array
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, cast
 
-from msgspec import Struct, structs
+from msgspec import Raw, Struct, structs
 
+from raftpay import native
 from raftpay.ledger.books import Books
 from raftpay.ledger.digest import FoldState, packed
 from raftpay.ledger.image_format import (
@@ -152,7 +153,7 @@ class LedgerImage:
         """The part of the block that existed then: the open block goes on growing."""
         yield BlockHead(block.first, block.first_slot, block.first_failed)
         for first, last in spans(min(len(block.ids), self._head.movements - block.first)):
-            ids, references, target_ids = (column[first:last] for column in block.texts())
+            ids, references, target_ids = (_texts(column, first, last) for column in block.texts())
             yield MovementsPart(
                 (ids, references, target_ids), [packed(column[first:last]) for column in block.columns()]
             )
@@ -173,3 +174,10 @@ class LedgerImage:
             created_at=packed(accounts.created_at[first:last]),
             balances=[packed(column[first:last]) for column in balances],
         )
+
+
+def _texts(column: list[str], first: int, last: int) -> list[str]:
+    """Some texts of a column, for the encoder."""
+    if native.IS_COMPILED and isinstance(column, native.Texts):
+        return cast(list[str], Raw(column.as_msgpack(first, last)))
+    return column[first:last]

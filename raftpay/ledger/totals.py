@@ -5,6 +5,8 @@ a transfer costs next to nothing. The sums have no upper bound. `recount` comput
 check that the two agree.
 """
 
+from collections import defaultdict
+
 from raftpay.ledger.accounts import Accounts
 from raftpay.ledger.movements import Movements
 from raftpay.ledger.records import CurrencyTotals
@@ -54,7 +56,7 @@ class Totals:
         currencies = self._accounts.currencies
         pendings = dict.fromkeys(self._accounts.shared_currencies, 0)
         posteds = pendings.copy()
-        if any(block.flags):
+        if not block.is_plain:
             columns = (block.debits, block.flags, block.amounts, block.target_amounts)
             for debit, flags, amount, reserved in zip(*columns, strict=True):
                 pending, posted = balance_change(flags, amount, reserved) if flags & KINDS else (0, amount)
@@ -70,11 +72,10 @@ class Totals:
 
 def recount(accounts: Accounts) -> list[CurrencyTotals]:
     """The same lines summed over the accounts: a third of a second for a million."""
-    columns = accounts.balance_columns()
-    sums: dict[str, list[int]] = {}
-    for currency, *balances in zip(accounts.currencies, *columns, strict=True):
-        line = sums.setdefault(currency, [0, 0, 0, 0, 0])
-        line[0] += 1
-        for place, balance in enumerate(balances, start=1):
-            line[place] += balance
-    return [CurrencyTotals(currency, *sums[currency]) for currency in sorted(sums)]
+    rows: dict[str, list[int]] = defaultdict(list)
+    for row, currency in enumerate(accounts.currencies):
+        rows[currency].append(row)
+    return [
+        CurrencyTotals(currency, len(own), *(sum(column[row] for row in own) for column in accounts.balance_columns()))
+        for currency, own in sorted(rows.items())
+    ]

@@ -12,16 +12,18 @@ IdRows        transfer id -> row, in place of a dict
 Names         account id -> row
 PlainCommand  a command that only creates plain transfers
 count_plain   the same checks of form for a request, in the client and at the leader's door
+replay_plain  balances and histories from the rows in a snapshot
 
 All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Rows and
 times have 64 bits. The fingerprint of a text is Python's own keyed hash; equal ones are told apart by the texts.
 """
 
 cimport cython
-from cpython.array cimport array, clone, resize_smart
+from cpython.array cimport array, clone, resize, resize_smart
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyByteArray_Resize
 from libc.stdint cimport int32_t, uint8_t, uint16_t, uint32_t
-from libc.string cimport memcmp, memcpy
+from libc.string cimport memcmp, memcpy, memmove, memset
 
 ctypedef long long int64
 ctypedef unsigned long long uint64
@@ -75,14 +77,34 @@ cdef enum:
 SOURCE_CRC = RAFTPAY_SOURCE
 
 cdef int64 AMOUNT_MAX = 0x7FFFFFFFFFFFFFFF
-cdef array _INT32 = array("i"), _INT64 = array("q"), _UINT16 = array("H")
+cdef array _INT32 = array("i"), _INT64 = array("q")
 
 
-cdef inline int64 *_grow(array column, Py_ssize_t more) except NULL:
-    """Adds cells to a column of 64-bit numbers. Returns where they are."""
+cdef inline void *_grow(array column, Py_ssize_t more) except NULL:
+    """Adds at least one cell to a column. Returns where they are."""
     cdef Py_ssize_t size = Py_SIZE(column)
-    resize_smart(column, size + more)
-    return column.data.as_longlongs + size
+    # A full batch is a whole block, which needs no room to grow.
+    if size or more == 1:
+        resize_smart(column, size + more)
+    else:
+        resize(column, more)
+    return column.data.as_chars + size * column.ob_descr.itemsize
+
+
+cdef inline int _fill(array column, Py_ssize_t more, uint8_t byte) except -1:
+    """Adds cells that consist of this byte."""
+    memset(_grow(column, more), byte, more * column.ob_descr.itemsize)
+    return 0
+
+
+cdef inline uint64 _word(const char *text, Py_ssize_t size, Py_ssize_t start) noexcept:
+    """Eight bytes of a text as a number, with zeros for those after its end."""
+    cdef uint64 word = 0
+    if size < 8:
+        memcpy(&word, text, size)
+        return word
+    memcpy(&word, text + min(start, size - 8), 8)
+    return word >> 8 * max(0, start + 8 - size)
 
 
 @cython.final
@@ -99,14 +121,21 @@ cdef class Texts:
 
     def __cinit__(self):
         self._data = bytearray()
-        self._ends = array("q")
+        self._ends = clone(_INT64, 0, zero=False)
 
     cdef int add(self, const void *text, Py_ssize_t size) except -1:
         cdef Py_ssize_t start = PyByteArray_GET_SIZE(self._data)
         if size:
             PyByteArray_Resize(self._data, start + size)
             memcpy(PyByteArray_AS_STRING(self._data) + start, text, size)
-        _grow(self._ends, 1)[0] = start + size
+        (<int64 *>_grow(self._ends, 1))[0] = start + size
+        return 0
+
+    cdef int add_empty(self, Py_ssize_t count) except -1:
+        cdef int64 *ends = <int64 *>_grow(self._ends, count)
+        cdef Py_ssize_t place
+        for place in range(count):
+            ends[place] = PyByteArray_GET_SIZE(self._data)
         return 0
 
     cdef inline int64 start(self, Py_ssize_t place) noexcept:
@@ -140,8 +169,10 @@ cdef class Texts:
             return
         cdef Texts other = texts
         cdef Py_ssize_t place, count = len(other), start = PyByteArray_GET_SIZE(self._data)
+        if not count:
+            return
         self._data += other._data
-        cdef int64 *ends = _grow(self._ends, count)
+        cdef int64 *ends = <int64 *>_grow(self._ends, count)
         for place in range(count):
             ends[place] = start + other.end(place)
 
@@ -171,27 +202,20 @@ cdef class Texts:
             raise IndexError(f"text {key} of {len(self)}")
         return self.text(place)
 
-    def fingerprints(self, list first not None, list second not None, uint64 last):
-        """Those of archive.ids.Key, whose numbers these are, for ids of at most 64 characters."""
+    def fingerprints(self, array key not None):
+        """Those of archive.ids.Key, for ids of at most 64 characters. key: its `numbers`."""
+        assert key.ob_descr.itemsize == 8 and Py_SIZE(key) == 2 * ID_WORDS_MAX + 1
+        cdef const uint64 *numbers = key.data.as_ulonglongs
         cdef array found = clone(_INT64, len(self), zero=False)
-        cdef uint64[ID_WORDS_MAX] firsts = first, seconds = second
         cdef uint64 total, mixed
-        cdef Py_ssize_t place, word, size, start = 0
-        # While there are views of the columns, other threads cannot resize them.
-        cdef const uint8_t[::1] texts = self._data
-        cdef const int64[::1] ends = self._ends
-        cdef int64 *prints = found.data.as_longlongs
-        with nogil:
-            for place in range(len(ends)):
-                size, total = ends[place] - start, 0
-                for word in range(min((size + 7) // 8, ID_WORDS_MAX)):
-                    mixed = 0
-                    memcpy(&mixed, &texts[start + 8 * word], min(8, size - 8 * word))
-                    mixed *= firsts[word]
-                    total += (mixed ^ mixed >> 32) * seconds[word]
-                total = (total ^ total >> 32) * last
-                prints[place] = total ^ total >> 32
-                start = ends[place]
+        cdef Py_ssize_t place, word, size
+        for place in range(len(self)):
+            size, total = self.end(place) - self.start(place), 0
+            for word in range(min((size + 7) // 8, ID_WORDS_MAX)):
+                mixed = _word(self.at(place), size, 8 * word) * numbers[word]
+                total += (mixed ^ mixed >> 32) * numbers[ID_WORDS_MAX + word]
+            total = (total ^ total >> 32) * numbers[2 * ID_WORDS_MAX]
+            found.data.as_longlongs[place] = total ^ total >> 32
         return found
 
     def __eq__(self, other):
@@ -231,16 +255,46 @@ cdef class Texts:
         """The least and the greatest of the texts [first, last), at least one, as UTF-8."""
         assert 0 <= first < last <= len(self)
         cdef Py_ssize_t place, least = first, greatest = first
+        if self.start(first) == self.end(last - 1):
+            return b"", b""
         for place in range(first + 1, last):
-            if self.is_less(place, least):
-                least = place
-            elif self.is_less(greatest, place):
+            if self.is_less(greatest, place):
                 greatest = place
+            elif self.is_less(place, least):
+                least = place
         return self.encoded(least), self.encoded(greatest)
 
     def packed(self):
         """The same bytes as digest.packed_texts gives for a list: the lengths in characters, then the texts."""
-        return array("i", [len(self)]).tobytes() + self.lengths().tobytes() + self._data
+        return b"".join((array("i", [len(self)]), self.lengths(), self._data))
+
+    def as_msgpack(self, Py_ssize_t first, Py_ssize_t last):
+        """The same bytes as msgspec gives for a list of the texts [first, last)."""
+        assert 0 <= first <= last <= len(self)
+        cdef bytearray made = bytearray(self.start(last) - self.start(first) + 3 * (last - first + 1))
+        cdef char *to = _put_head(PyByteArray_AS_STRING(made), last - first, 0x90 if last - first < 16 else 0xDC)
+        cdef Py_ssize_t place, size
+        for place in range(first, last):
+            size = self.end(place) - self.start(place)
+            to = _put_head(to, size, 0xA0 if size < 32 else 0xD9 if size < 256 else 0xDA)
+            if size:
+                memcpy(to, self.at(place), size)
+                to += size
+        PyByteArray_Resize(made, to - PyByteArray_AS_STRING(made))
+        return made
+
+
+cdef inline char *_put_head(char *to, Py_ssize_t size, uint8_t kind) except NULL:
+    """Writes how a text or an array of msgpack begins. Returns the place after that."""
+    assert size <= 0xFFFF
+    if kind <= 0xA0:
+        to[0] = <char>(kind | size)
+        return to + 1
+    if kind == 0xD9:
+        to[0], to[1] = <char>kind, <char>size
+        return to + 2
+    to[0], to[1], to[2] = <char>kind, <char>(size >> 8), <char>size
+    return to + 3
 
 
 cdef struct Slot:
@@ -387,6 +441,22 @@ cdef class IdRows(RowTable):
         cdef uint64 place
         return [self.slot(place).number - 1 for place in range(self._mask + 1) if self.slot(place).number]
 
+    def remember(self, Texts ids not None, int64 first):
+        """Adds the ids of consecutive rows. first: the first row. Returns how many of the rows have one."""
+        cdef Py_ssize_t place, count = 0
+        cdef uint64 fingerprint
+        self.reserve(len(ids))
+        for place in range(len(ids)):
+            if ids.end(place) == ids.start(place):
+                continue
+            count += 1
+            fingerprint = hash_of(ids.at(place), ids.end(place) - ids.start(place))
+            if self.has(fingerprint) or not _is_printable(ids.at(place), ids.end(place) - ids.start(place)):
+                self[ids.text(place)] = first + place
+            else:
+                self.put(fingerprint, first + place)
+        return count
+
     def forget(self, Texts ids not None, int64 first, const uint8_t[::1] is_kept=None):
         """Removes the ids of consecutive rows. first: the first row. is_kept: 1 for each row that stays."""
         cdef uint64 fingerprints[AHEAD]
@@ -400,6 +470,7 @@ cdef class IdRows(RowTable):
                 prefetch(self.slot(fingerprints[place % AHEAD]))
 
 
+@cython.final
 cdef class Names(RowTable):
     """account id -> row, for the accounts that `update` was told of."""
 
@@ -538,13 +609,24 @@ cdef inline void _read_transfer(Log *log, Transfer *event) noexcept:
         _expect(log, _read_number(log) == 0)  # timestamp
 
 
-cdef inline bint _is_id(Log *log, Text text) noexcept:
-    """As forms.is_id: 1-64 characters, each of 0x21-0x7e."""
+cdef inline bint _is_printable(const char *text, Py_ssize_t size) noexcept:
+    """Whether each byte is one of 0x21-0x7e."""
+    cdef uint64 word, wrong = 0, ones = 0x0101010101010101ULL
     cdef Py_ssize_t place
-    cdef bint is_wrong = False
-    for place in range(text.start, text.start + text.size):
-        is_wrong |= <uint8_t>(log.payload[place] - 0x21) > 0x7E - 0x21
-    return 0 < text.size <= ID_LENGTH_MAX and not is_wrong
+    if size < 8:
+        for place in range(size):
+            wrong |= not 0x21 <= text[place] <= 0x7E
+        return not wrong
+    # Eight at a time. The highest bit of a byte is set if it is above 0x7f, or is 0x7f, or below 0x21.
+    for place in range(0, size, 8):
+        memcpy(&word, text + min(place, size - 8), 8)
+        wrong |= word | (word + ones) | (word - 0x21 * ones)
+    return not wrong & 0x80 * ones
+
+
+cdef inline bint _is_id(Log *log, Text text) noexcept:
+    """As forms.is_id."""
+    return 0 < text.size <= ID_LENGTH_MAX and _is_printable(<const char *>log.payload + text.start, text.size)
 
 
 cdef bint _is_reference(Log *log, Text text):
@@ -571,12 +653,18 @@ cdef inline bint _is_well_formed(Log *log, Transfer *event):
     )
 
 
-def count_plain(const uint8_t[::1] events not None):
+def count_plain(events):
     """How many transfers a msgpack array has, if all are plain and well formed. Otherwise 0: decode it to see why."""
+    cdef Py_buffer view
+    PyObject_GetBuffer(events, &view, PyBUF_SIMPLE)
+    try:
+        return _count_plain(Log(<const uint8_t *>view.buf, 0, <uint32_t>view.len, view.len > PAYLOAD_BYTES_MAX))
+    finally:
+        PyBuffer_Release(&view)
+
+
+cdef Py_ssize_t _count_plain(Log log) except -1:
     cdef Transfer event
-    if not 0 < len(events) <= PAYLOAD_BYTES_MAX:
-        return 0
-    cdef Log log = Log(&events[0], 0, <uint32_t>len(events), False)
     cdef uint32_t count = _read_array(&log)
     for _ in range(count):
         _read_transfer(&log, &event)
@@ -621,12 +709,42 @@ cdef inline bint _has_room(Balances *of, Transfer *event) noexcept:
     return not (credit_guards & LIMITS_CREDITS and credits > of.debits_posted[event.credit])
 
 
-cdef inline int _add_to_history(histories, array rows, int32_t account, int64 row) except -1:
-    """Histories.add for one of the two accounts. rows: its history."""
-    _grow(rows, 1)[0] = row
-    if Py_SIZE(rows) % CHECKPOINT_ROWS == 0:
+cdef inline int _add_to_history(histories, array rows, int32_t account, int64 row, int64 base) except -1:
+    """Histories.add for one of the two accounts. rows: its history. base: Movements.base."""
+    cdef Py_ssize_t dead = 0
+    (<int64 *>_grow(rows, 1))[0] = row
+    if Py_SIZE(rows) == CHECKPOINT_ROWS and rows.data.as_longlongs[0] < base:
+        # The first case of Histories.checkpoint, that of all accounts but the busiest.
+        while rows.data.as_longlongs[dead] < base and dead < CHECKPOINT_ROWS - 1:
+            dead += 1
+        memmove(rows.data.as_longlongs, rows.data.as_longlongs + dead, 8 * (CHECKPOINT_ROWS - dead))
+        resize_smart(rows, CHECKPOINT_ROWS - dead)
+    elif Py_SIZE(rows) % CHECKPOINT_ROWS == 0:
         histories.checkpoint(account)
     return 0
+
+
+def replay_plain(books, block):
+    """Histories.replay for a block of ordinary transfers. Raises IndexError or OverflowError if it is corrupt."""
+    cdef Balances of = _balances_of(books.accounts)
+    cdef const int32_t[::1] debits = block.debits, credits = block.credits
+    cdef const int64[::1] amounts = block.amounts
+    cdef int64 first = block.first, base = books.transfers.base
+    cdef Py_ssize_t place
+    cdef int32_t dr, cr
+    histories = books.histories
+    cdef list rows = histories.rows
+    assert len(debits) == len(credits) == len(amounts)
+    assert len(rows) == len(books.accounts.debits_posted) == len(books.accounts.credits_posted)
+    for place in range(len(amounts)):
+        dr, cr = debits[place], credits[place]
+        if not (0 <= dr < len(rows) and 0 <= cr < len(rows)):
+            raise IndexError(f"row {first + place} names an unknown account")
+        with cython.overflowcheck(True):
+            of.debits_posted[dr] = of.debits_posted[dr] + amounts[place]
+            of.credits_posted[cr] = of.credits_posted[cr] + amounts[place]
+        _add_to_history(histories, rows[dr], dr, first + place, base)
+        _add_to_history(histories, rows[cr], cr, first + place, base)
 
 
 cdef inline void _prefetch_history(list histories, int32_t account, int step) noexcept:
@@ -649,6 +767,7 @@ cdef inline void _prefetch_balances(Balances *of, Transfer *event) noexcept:
     prefetch(&of.credits_posted[event.credit])
 
 
+@cython.final
 cdef class PlainCommand:
     """A command that only creates plain transfers.
 
@@ -690,7 +809,28 @@ cdef class PlainCommand:
             if log.is_odd or size > (log.end - log.at) // 5 or not self._read_request(&log, size):
                 return False
             self.sizes.append(size)
-        return self._count > 0 and log.at == log.end and not log.is_odd
+        if not self._count or log.at != log.end or log.is_odd:
+            return False
+        self._add_texts(self.ids, are_ids=True)
+        return True
+
+    cdef int _add_texts(self, Texts column, bint are_ids) except -1:
+        """Adds the ids or the references of all transfers to a column."""
+        cdef const char *payload = self.payload
+        cdef Py_ssize_t place, size = 0, end = PyByteArray_GET_SIZE(column._data)
+        cdef Text text
+        for place in range(self._count):
+            size += self._transfers[place].id.size if are_ids else self._transfers[place].reference.size
+        if not size:
+            return column.add_empty(self._count)
+        PyByteArray_Resize(column._data, end + size)
+        cdef int64 *ends = <int64 *>_grow(column._ends, self._count)
+        for place in range(self._count):
+            text = self._transfers[place].id if are_ids else self._transfers[place].reference
+            memcpy(PyByteArray_AS_STRING(column._data) + end, payload + text.start, text.size)
+            end += text.size
+            ends[place] = end
+        return 0
 
     cdef bint _read_request(self, Log *log, Py_ssize_t size) except -1:
         cdef Transfer *event
@@ -705,7 +845,6 @@ cdef class PlainCommand:
             event.debit_fingerprint = hash_of(log.payload + event.debit_account.start, event.debit_account.size)
             event.credit_fingerprint = hash_of(log.payload + event.credit_account.start, event.credit_account.size)
             event.timestamp = self.time + self._count
-            self.ids.add(log.payload + event.id.start, event.id.size)
         self._count += size > 0
         return True
 
@@ -783,6 +922,7 @@ cdef class PlainCommand:
         """Changes balances and histories. Keeps only the created transfers. Returns the results."""
         cdef Balances balances = _balances_of(books.accounts)
         cdef IdRows rows = books.transfers.rows
+        cdef int64 base = books.transfers.base
         cdef list results = [0] * self._count
         cdef Py_ssize_t place, created = 0
         cdef int step
@@ -803,8 +943,8 @@ cdef class PlainCommand:
                 continue
             balances.debits_posted[event.debit] += event.amount
             balances.credits_posted[event.credit] += event.amount
-            _add_to_history(histories, histories_rows[event.debit], event.debit, first + created)
-            _add_to_history(histories, histories_rows[event.credit], event.credit, first + created)
+            _add_to_history(histories, histories_rows[event.debit], event.debit, first + created, base)
+            _add_to_history(histories, histories_rows[event.credit], event.credit, first + created, base)
             if created < place:
                 rows.slot_of(event.fingerprint, first + place).number = first + created + 1
                 self._transfers[created] = event[0]
@@ -814,26 +954,25 @@ cdef class PlainCommand:
 
     cdef _add_to_block(self, block):
         """Adds the transfers to all columns. Returns the sum of their amounts."""
-        cdef array debits = clone(_INT32, self._count, zero=False), credits = clone(_INT32, self._count, zero=False)
-        cdef array amounts = clone(_INT64, self._count, zero=False), timestamps = clone(_INT64, self._count, zero=False)
-        cdef array codes = clone(_UINT16, self._count, zero=False)
-        cdef Texts ids = block.ids, references = block.references
-        cdef const uint8_t *payload = self.payload
+        cdef Py_ssize_t place, count = self._count
+        cdef int32_t *debits = <int32_t *>_grow(block.debits, count)
+        cdef int32_t *credits = <int32_t *>_grow(block.credits, count)
+        cdef int64 *amounts = <int64 *>_grow(block.amounts, count)
+        cdef int64 *timestamps = <int64 *>_grow(block.timestamps, count)
+        cdef uint16_t *codes = <uint16_t *>_grow(block.codes, count)
         cdef Transfer *event
-        cdef Py_ssize_t place
-        for place in range(self._count):
+        cdef wide total = 0
+        for place in range(count):
             event = &self._transfers[place]
-            ids.add(payload + event.id.start, event.id.size)
-            references.add(payload + event.reference.start, event.reference.size)
-            debits.data.as_ints[place] = event.debit
-            credits.data.as_ints[place] = event.credit
-            amounts.data.as_longlongs[place] = event.amount
-            timestamps.data.as_longlongs[place] = event.timestamp
-            codes.data.as_ushorts[place] = event.code
-        block.debits.extend(debits)
-        block.credits.extend(credits)
-        block.amounts.extend(amounts)
-        block.timestamps.extend(timestamps)
-        block.codes.extend(codes)
-        block.add_plain_columns(self._count)
-        return sum(amounts)
+            debits[place], credits[place], codes[place] = event.debit, event.credit, event.code
+            amounts[place], timestamps[place] = event.amount, event.timestamp
+            total += event.amount
+        # As Block.add_plain_columns.
+        _fill(block.flags, count, 0)
+        _fill(block.links, count, 0xFF)  # NO_LINK, -1
+        _fill(block.target_amounts, count, 0)
+        _fill(block.timeouts, count, 0)
+        (<Texts?>block.target_ids).add_empty(count)
+        self._add_texts(block.references, are_ids=False)
+        self._add_texts(block.ids, are_ids=True)
+        return <int64>total if total <= AMOUNT_MAX else sum(block.amounts[-count:])

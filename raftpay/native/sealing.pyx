@@ -1,10 +1,12 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""The inner loops of sealing, compiled. They run without the interpreter's lock, so the event loop goes on meanwhile.
+"""The inner loops of sealing and of the id index, compiled. Long ones run without the interpreter's lock, so the event
+loop goes on meanwhile.
 
 Each does the same as Python code in `archive`, which is the specification and is named there. Columns are buffers of
 numbers, checked by the caller to have the same length.
 """
 
+from cpython.array cimport array
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from libc.stdint cimport uint8_t, uint16_t, uint32_t
 from libc.string cimport memcmp, memcpy, memset
@@ -15,6 +17,7 @@ ctypedef unsigned long long uint64
 cdef extern from *:
     const uint32_t RAFTPAY_SOURCE
     int leading_zeros "__builtin_clzll" (uint64 number) noexcept nogil
+    void prefetch "__builtin_prefetch" (const void *place) noexcept nogil
 
 cdef enum:
     BLOCK = 128
@@ -23,6 +26,8 @@ cdef enum:
     BLOCK_BYTES_MAX = 10 + MINIBLOCKS + 8 * BLOCK
     # A number of 64 bits may begin in the middle of a byte.
     CHECKED_BYTES = 9
+    # How many fingerprints ahead the filter is loaded.
+    AHEAD = 16
     # Bits of a transfer's flags (ledger/transfers.py).
     PENDING = 2
     POST = 4
@@ -105,15 +110,23 @@ cdef uint8_t *_put_block(uint8_t *to, const int64 *deltas, Py_ssize_t count) noe
     return to
 
 
-def packed_deltas(const int64[::1] deltas not None):
+ctypedef fused Cell:
+    int
+    int64
+
+
+def packed_deltas(const Cell[::1] cells not None):
     """As archive.parquet_file.packed_deltas."""
-    cdef Py_ssize_t count = len(deltas), first = 0
+    cdef Py_ssize_t count = max(0, len(cells) - 1), first = 0, place
+    cdef int64[BLOCK] deltas
     cdef bytearray packed = bytearray((count + BLOCK - 1) // BLOCK * BLOCK_BYTES_MAX + CHECKED_BYTES)
     cdef uint8_t *start = <uint8_t *>PyByteArray_AS_STRING(packed)
     cdef uint8_t *to = start
     with nogil:
         while first < count and to != NULL:
-            to = _put_block(to, &deltas[first], min(BLOCK, count - first))
+            for place in range(min(BLOCK, count - first)):
+                deltas[place] = <Cell>(<uint64>cells[first + place + 1] - <uint64>cells[first + place])
+            to = _put_block(to, deltas, min(BLOCK, count - first))
             first += BLOCK
     assert to != NULL, "packed numbers differ from those given: this machine's memory or processor fails"
     PyByteArray_Resize(packed, to - start)
@@ -153,3 +166,65 @@ def replay(
                 balances[2 * side + 1, account] = <uint64>balances[2 * side + 1, account] + posted
                 for place in range(4):
                     after[4 * side + place, row] = balances[place, account]
+
+
+cdef inline uint64 _bits(uint64 fingerprint) noexcept nogil:
+    cdef uint64 bits = 0
+    cdef int shift
+    for shift in range(0, 24, 6):
+        bits |= 1ULL << (fingerprint >> shift & 63)
+    return bits
+
+
+cdef bint _is_in(const uint64 *run, Py_ssize_t count, uint64 fingerprint) noexcept:
+    """Fingerprints are spread evenly, so the search begins near its end and takes ever longer steps from there."""
+    cdef Py_ssize_t low = (fingerprint >> 33) * count >> 31, high = low, step = 64, middle
+    while low > 0 and run[low] > fingerprint:
+        low, high, step = max(0, low - step), low, 4 * step
+    while high < count - 1 and run[high] < fingerprint:
+        low, high, step = high, min(count - 1, high + step), 4 * step
+    while low < high:
+        middle = (low + high) // 2
+        if run[middle] < fingerprint:
+            low = middle + 1
+        else:
+            high = middle
+    return run[low] == fingerprint
+
+
+cdef class Filter:
+    """Works on the words of an archive.ids._Filter, of which there are 2 ** log2."""
+
+    cdef uint64[::1] _words
+    cdef int _shift
+
+    def __cinit__(self, uint64[::1] words not None, int log2):
+        assert 0 < log2 < 63 and len(words) == 1ULL << log2
+        self._words, self._shift = words, 64 - log2
+
+    def add(self, const uint64[::1] fingerprints not None):
+        cdef Py_ssize_t place
+        with nogil:
+            for place in range(len(fingerprints)):
+                self._words[fingerprints[place] >> self._shift] |= _bits(fingerprints[place])
+
+    def places(self, array fingerprints not None, tuple runs not None):
+        """The places of those fingerprints that pass the filter and are in one of the runs."""
+        assert fingerprints.ob_descr.itemsize == 8
+        cdef const uint64 *wanted = fingerprints.data.as_ulonglongs
+        cdef const uint64[::1] known
+        cdef Py_ssize_t place, count = len(fingerprints)
+        cdef list passed = []
+        for place in range(count):
+            prefetch(&self._words[wanted[min(place + AHEAD, count - 1)] >> self._shift])
+            if not _bits(wanted[place]) & ~self._words[wanted[place] >> self._shift]:
+                passed.append(place)
+        if not passed:
+            return passed
+        found = set()
+        for run in runs:
+            known = run.fingerprints
+            for place in passed:
+                if len(known) and _is_in(&known[0], len(known), wanted[place]):
+                    found.add(place)
+        return sorted(found)

@@ -202,7 +202,7 @@ class Engine:
     def peer_hung_up(self, peer: str) -> None:
         """The peer closed its connection to us. If it led, it is gone: stand for election soon.
 
-        A node with many committed entries left to apply could not serve at once, and leaves the first try to the others.
+        A node with many entries left to apply could not serve at once, and leaves the first try to the others.
         """
         self.membership.heard.discard(peer)
         is_led = self.leader == peer

@@ -288,7 +288,8 @@ class SnapshotStore:
             while True:
                 yield
                 data, crc, offset = _read_block(file, name, start)
-                digest.update(_BLOCK.pack(len(data), crc) + data)
+                digest.update(_BLOCK.pack(len(data), crc))
+                digest.update(data)
                 if not data:
                     break
                 total, start = crc32c(data, total), offset

@@ -1,15 +1,20 @@
 """The compiled part of the ledger. The other tests of this room use it, too, unless RAFTPAY_PURE is set."""
 
+from array import array
 from random import Random
+from string import ascii_letters
 
 import msgspec
 import numpy as np
+import pytest
 
 from raftpay import native
+from raftpay.archive.ids import IdIndex, Key, Run, run_of
 from raftpay.archive.parquet_file import packed_deltas
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.ledger.id_rows import id_rows
 from raftpay.ledger.logged import count_plain, read_command
+from raftpay.ledger.transfers import joined_texts
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.ledger.both_ways import compare
 
@@ -74,9 +79,67 @@ def test_numbers_of_any_size_are_packed_alike() -> None:
     dice = Random(1)
     for count in (0, 1, 32, 127, 128, 129, 300):
         for bits in range(1, 65):
-            deltas = np.array([dice.getrandbits(bits) - (1 << 63) * (bits == 64) for _ in range(count)], np.int64)
+            cells = np.array([dice.getrandbits(bits) - (1 << 63) * (bits == 64) for _ in range(count + 1)], np.int64)
 
-            assert native.sealing.packed_deltas(deltas) == packed_deltas(deltas)
+            for column in (cells, cells.astype(np.int32)):
+                assert native.sealing.packed_deltas(column) == packed_deltas(column)
+
+
+def test_each_byte_of_an_id_is_checked_whatever_its_length() -> None:
+    for size in (1, 7, 8, 9, 16, 23, 64):
+        whole = msgspec.msgpack.encode([Transfer("~" * size, "a", "b", 1)])
+        for at in range(whole.index(b"~"), whole.rindex(b"~") + 1):
+            taken = [byte for byte in range(256) if count_plain(whole[:at] + bytes([byte]) + whole[at + 1 :])]
+
+            assert taken == [*range(0x21, 0x7F)]
+
+
+def test_texts_of_any_length_are_encoded_alike() -> None:
+    texts = ["x" * size for size in range(70)] + ["家" * size for size in (10, 11, 85, 86, 140)]
+
+    for first, last in ((0, 0), (0, 1), (3, 18), (3, 19), (0, len(texts))):
+        assert joined_texts([texts]).as_msgpack(first, last) == msgspec.msgpack.encode(texts[first:last])
+
+
+def test_ids_of_any_length_have_the_same_fingerprints() -> None:
+    ids = [ascii_letters[:size].ljust(size, "-") for size in range(65)]
+
+    assert Key(1).fingerprints(joined_texts([ids])).tolist() == [*map(Key(1).fingerprint, ids)]
+
+
+def test_the_index_finds_exactly_the_sealed_ids_of_a_command() -> None:
+    """One that it misses would be paid again."""
+    index, sealed = IdIndex(Key(1)), list[str]()
+    for segment, count in enumerate((1, 0, 2, 65, 1000, 30_000)):
+        ids = [f"{segment}-{number}" for number in range(count)]
+        index.add(run_of(index.key, ids, segment, len(sealed)))
+        sealed += ids
+
+    assert index.may_contain(joined_texts([[f"new-{id_}" for id_ in sealed], sealed])) == sealed
+
+
+def test_fingerprints_are_found_however_unevenly_they_are_spread() -> None:
+    passing = native.sealing.Filter(np.full(2, 2**64 - 1, np.uint64), 1)
+    for least in (0, 2**63, 2**64 - 4000):
+        wanted = array("Q", range(least, least + 4000))
+        run = Run((0, 0), 0, np.repeat(np.array(wanted[1::2], np.uint64), 2), np.arange(4000, dtype=np.uint32))
+
+        assert passing.places(wanted, (run,)) == [*range(1, 4000, 2)]
+
+
+@pytest.mark.parametrize(
+    ("column", "cell", "error"),
+    [("amounts", 2**63 - 1, OverflowError), ("debits", 2, IndexError), ("credits", -1, IndexError)],
+)
+def test_corrupt_rows_of_a_snapshot_are_not_replayed(column: str, cell: int, error: type[Exception]) -> None:
+    ledger = Ledger()
+    ledger.apply(Command(1, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")])]))
+    ledger.apply(Command(100, [CreateTransfers([Transfer("t", "a", "b", 1)])]))
+    block = ledger._books.transfers.open
+    getattr(block, column)[0] = cell
+
+    with pytest.raises(error):
+        native.plain.replay_plain(ledger._books, block)
 
 
 def test_a_module_compiled_from_another_source_is_not_used() -> None:
