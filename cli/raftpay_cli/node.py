@@ -1,5 +1,6 @@
 """`raftpay node …`: one member of a cluster, as a process."""
 
+import os
 from collections.abc import Callable
 
 import click
@@ -28,6 +29,8 @@ def run(settings: Settings, name: str, die_with_parent: tuple[int, int] | None) 
 
     It then hands over leadership and stops cleanly; a second signal ends it at once, which loses nothing.
     """
+    # numpy would start a thread on each core for matrices, of which a node has none.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from raftpay.node import run_node_process  # noqa: PLC0415
     from raftpay.ops.parent import die_with_parent as tie_to_parent  # noqa: PLC0415
 

@@ -5,7 +5,9 @@ a transfer costs next to nothing. The sums have no upper bound. `recount` comput
 check that the two agree.
 """
 
-from collections import defaultdict
+from itertools import repeat
+from operator import add
+from typing import Final
 
 from raftpay.ledger.accounts import Accounts
 from raftpay.ledger.movements import Movements
@@ -14,6 +16,7 @@ from raftpay.ledger.transfers import KINDS, Block, balance_change
 
 # Currency -> (pending, posted). Both accounts of a row have the same currency, so debits and credits grow alike.
 Sums = dict[str, tuple[int, int]]
+_COUNTED_AT_ONCE: Final = 4096
 
 
 class Totals:
@@ -72,10 +75,12 @@ class Totals:
 
 def recount(accounts: Accounts) -> list[CurrencyTotals]:
     """The same lines summed over the accounts: a third of a second for a million."""
-    rows: dict[str, list[int]] = defaultdict(list)
-    for row, currency in enumerate(accounts.currencies):
-        rows[currency].append(row)
-    return [
-        CurrencyTotals(currency, len(own), *(sum(column[row] for row in own) for column in accounts.balance_columns()))
-        for currency, own in sorted(rows.items())
-    ]
+    sums: dict[str, list[int]] = {}
+    for first in range(0, len(accounts), _COUNTED_AT_ONCE):
+        part = slice(first, first + _COUNTED_AT_ONCE)
+        currencies, columns = accounts.currencies[part], [column[part] for column in accounts.balance_columns()]
+        is_one = len(set(currencies)) == 1
+        rows = [(len(currencies), *map(sum, columns))] if is_one else zip(repeat(1), *columns)
+        for currency, row in zip(currencies, rows, strict=not is_one):
+            sums[currency] = [*map(add, sums.get(currency, repeat(0)), row)]
+    return [CurrencyTotals(currency, *sums[currency]) for currency in sorted(sums)]

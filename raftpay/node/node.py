@@ -9,7 +9,7 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raftpay import native
 from raftpay.config import KIB, MIB, ClusterConfig
@@ -19,15 +19,18 @@ from raftpay.ledger.window import WindowSizes
 from raftpay.log import log_line
 from raftpay.raft import RaftOptions, SnapshotOptions
 from raftpay.raft.node import RaftParts
-from raftpay.recovery.following import Following
-from raftpay.recovery.shipping import Shipping
-from raftpay.recovery.succession import Fence
 from raftpay.replica.machine import COMMAND_VERSION
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.service.service import Service
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
 from raftpay.wire.tls import NodeTls
+
+# Imported only where they are configured: their libraries take a tenth of a start, and 15 MB.
+if TYPE_CHECKING:
+    from raftpay.recovery.following import Following
+    from raftpay.recovery.shipping import Shipping
+    from raftpay.recovery.succession import Fence
 
 logger = logging.getLogger("raftpay.node")
 
@@ -87,12 +90,17 @@ class Node:
             await node.close()
             raise
         if config.backup is not None:
+            from raftpay.recovery.shipping import Shipping  # noqa: PLC0415
+            from raftpay.recovery.succession import Fence  # noqa: PLC0415
+
             node.shipping = shipping = Shipping(replica, name, config.cluster_id, config.backup)
             node.service.overview.shipping = lambda: shipping.info
             node.fence = Fence(replica, config.cluster_id, config.backup, node.service.group_commit.end)
             node.service.group_commit.may_acknowledge = node.fence.may_acknowledge
             node.service.openings.inherit = node.fence.inherit
         if config.standby is not None:
+            from raftpay.recovery.following import Following  # noqa: PLC0415
+
             node.following = following = Following(replica, config.cluster_id, config.standby)
             node.service.overview.following = lambda: following.info
             node.service.openings.succeed = lambda accepts_loss: following.take_over(accepts_loss=accepts_loss)

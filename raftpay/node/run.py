@@ -75,7 +75,6 @@ async def _run(config: ClusterConfig, name: str) -> None:
     stop = _listen_to_signals(loop)
     # Most objects from here on are ledger data without cycles. Scanning all of them every few thousand new objects
     # would block the loop for longer the more there are.
-    gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 50, 1_000)
     _return_memory()

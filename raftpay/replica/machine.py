@@ -153,6 +153,8 @@ class Machine:
         Call the function that it returns on the event loop: it switches to that state and returns the old one. Raises
         FormatVersionError or CorruptionError.
         """
+        if self._archive is not None:
+            self._archive.store.rest()  # All fetched files have been read.
         try:
             epoch, ledger = _split(chunks)
             become = self._ledger.load(ledger)

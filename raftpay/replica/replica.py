@@ -115,7 +115,7 @@ class Replica:
         self.scrubbing = self._parts.scrubbing(self._options.scrub, parts_scrubbed, parts.clock_ns)
         self.archive.on_repaired = self.scrubbing.note_repaired_in_use
         self.machine.on_sample = raft.notes.books.sampled
-        self.machine.on_applied = Sealing(self.ledger, self.archive, self.background, loop.time).look
+        self.machine.on_applied = Sealing(self.ledger, self.archive, self.background, loop.time, raft.rest).look
 
     def _failed(self, failure: "asyncio.Future[Exception]") -> None:
         if not failure.cancelled():

@@ -1,6 +1,7 @@
 """Sealing: writes complete segments of the ledger into the archive, off the event loop; then they leave memory.
 
 No answer depends on when that happens. A full disk delays it, and the ledger keeps the rows until there is space.
+If rows come faster than they are sealed, applying is slowed down until the two keep pace: else memory would run out.
 """
 
 import logging
@@ -17,25 +18,46 @@ from raftpay.storage.background import Background, Steps
 logger = logging.getLogger("raftpay.node")
 
 _RETRY_S: Final = 5.0
+# The brake acts after each block, from so many unsealed segments on, and harder the more there are.
+_UNSEALED_MAX: Final = 1.6
+_REST_S_PER_SEGMENT: Final = 0.15
+# Payments go on even if sealing hangs.
+_REST_S_MAX: Final = 0.15
 
 
 class Sealing:
-    """Seals one node's history. clock: seconds, of the node's event loop."""
+    """Seals one node's history. clock: seconds, of the node's event loop. rest: as RaftNode.rest."""
 
-    def __init__(self, ledger: Ledger, archive: Archive, background: Background, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        ledger: Ledger,
+        archive: Archive,
+        background: Background,
+        clock: Callable[[], float],
+        rest: Callable[[float], None],
+    ) -> None:
         self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
         self._is_busy = False
-        self._rest_until_s = 0.0
+        self._retry_at_s = 0.0
+        self._rest, self._unsealed = rest, 0.0
 
     def look(self) -> None:
         """Start to seal if there is anything to seal. Called after each command, on the event loop."""
-        if self._is_busy or len(self._ledger.cuts) < 2 or self._clock() < self._rest_until_s:
+        if self._is_busy:
+            self._brake()
+            return
+        if len(self._ledger.cuts) < 2 or self._clock() < self._retry_at_s:
             return
         segment = self._ledger.segments()[0]
         # After a restart a node may complete segments that it sealed in its previous life.
         outcome = "sealed" if segment.number >= self._archive.segments else "sealed before, and the same"
         self._is_busy = True
         self._background.run(self._steps(segment), lambda error: self._done(segment, outcome, error))
+
+    def _brake(self) -> None:
+        before, self._unsealed = self._unsealed, self._ledger.segments_in_memory
+        if self._unsealed > max(before, _UNSEALED_MAX):
+            self._rest(min(_REST_S_MAX, (self._unsealed - _UNSEALED_MAX) * _REST_S_PER_SEGMENT))
 
     def _steps(self, segment: Segment) -> Steps:
         rows = segment.rows()
@@ -48,7 +70,7 @@ class Sealing:
     def _done(self, segment: Segment, outcome: str, error: StorageError | None) -> None:
         self._is_busy = False
         if isinstance(error, DiskFullError):
-            self._rest_until_s = self._clock() + _RETRY_S
+            self._retry_at_s = self._clock() + _RETRY_S
             log_line(logger, logging.WARNING, "no room to seal history, tried again later", error=str(error))
             return
         if error is not None:

@@ -294,7 +294,10 @@ class Books:
         self.now_s, self.time, self.paid = 0.0, 0, 0
         self.waiting: list[tuple[Steps, Done]] = []
         self.is_put_off = False
-        self.sealing = Sealing(self.ledger, self.archive, Background(self.disk, self, 1), lambda: self.now_s)
+        self.rests: list[float] = []
+        self.sealing = Sealing(
+            self.ledger, self.archive, Background(self.disk, self, 1), lambda: self.now_s, self.rests.append
+        )
         self.apply(CreateAccounts([Account("alice", "EUR"), Account("bob", "EUR")]))
 
     def apply(self, request: CreateAccounts | CreateTransfers) -> None:
@@ -326,6 +329,20 @@ def test_what_is_closed_is_sealed_and_leaves_the_memory() -> None:
 
     assert books.archive.segments == 5
     assert books.ledger.segments() == []
+
+
+def test_the_further_sealing_is_behind_the_longer_applying_rests_after_each_block() -> None:
+    books = Books()
+    books.pay(100)
+    books.is_put_off = True
+    books.pay(30)
+    assert books.rests == []
+
+    books.pay(100)
+
+    assert len(books.rests) == 100 // 5
+    assert books.rests == sorted(books.rests)
+    assert books.rests[0] < books.rests[-2] == books.rests[-1] < 0.2
 
 
 def test_a_full_disk_puts_sealing_off_and_it_goes_on_when_there_is_room() -> None:
