@@ -34,8 +34,7 @@ def derive(
     disk: Disk, key: Key, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]
 ) -> Generator[None, None, Run]:
     """Write the segment's lookup file and its run, step by step. Returns the run."""
-    # A list: to make the pages a second time takes longer than to keep these few megabytes until they are read back.
-    yield from publish(disk, lookup_name(manifest), [*encode_lookup(segment, manifest, files)])
+    yield from publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
     run = run_of(key, segment.ids, manifest.number, manifest.rows.first + manifest.failed.first)
     yield
     yield from publish(disk, runs.run_name(run), runs.encode_run(run, key, manifest.digest))

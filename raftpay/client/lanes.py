@@ -169,6 +169,7 @@ class Lane:
             raise
         finally:
             del self._calls[call]
+            call.shared = None  # A cycle would keep the events until the next garbage collection.
             del call  # It has the error, whose traceback would keep it.
 
     def is_under_way(self, ids: list[str]) -> bool:

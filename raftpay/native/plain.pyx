@@ -305,7 +305,7 @@ cdef struct Slot:
 cdef class RowTable:
     """fingerprint -> rows. Several texts may have the same fingerprint; each has its own slot.
 
-    _slots: a power of two of them, at most half in use. The fingerprint says where the search for a row begins; it goes on
+    _slots: a power of two of them, at most 5/8 in use. The fingerprint says where the search for a row begins; it goes on
         to the following slots, and ends at the first free one.
     """
 
@@ -329,7 +329,7 @@ cdef class RowTable:
         cdef bytearray old = self._slots
         cdef Slot *slots = <Slot *>PyByteArray_AS_STRING(old)
         cdef uint64 size = old_mask + 1
-        while <uint64>(self._count + more) * 2 > size:
+        while <uint64>(self._count + more) * 8 > size * 5:
             size *= 2
         if size == old_mask + 1:
             return 0

@@ -33,6 +33,8 @@ _M_MMAP_THRESHOLD: Final = -3
 _LARGE_BYTES: Final = 12 << 20
 _M_TRIM_THRESHOLD: Final = -1
 _KEPT_BYTES: Final = 64 << 20
+# One heap for all threads, so that each can use what another has freed.
+_M_ARENA_MAX: Final = -8
 
 
 async def run_node(config: ClusterConfig, name: str) -> None:
@@ -100,8 +102,7 @@ async def _run(config: ClusterConfig, name: str) -> None:
 
 
 def _return_memory() -> None:
-    """Return large blocks of memory to the system when they are freed. Otherwise glibc would keep the runs of the id
-    index that were merged.
+    """Return large blocks of memory to the system when they are freed.
 
     Not those of a full log entry, or of a segment that is sealed: they are needed again soon, and fresh pages from the
     system cost more than what is done with them.
@@ -111,6 +112,7 @@ def _return_memory() -> None:
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_MMAP_THRESHOLD, _LARGE_BYTES)
         mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
+        mallopt(_M_ARENA_MAX, 1)
 
 
 def allow_files() -> None:
