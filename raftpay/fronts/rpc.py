@@ -58,6 +58,8 @@ class _Connection(asyncio.Protocol):
         self._backlog: deque[RpcMessage] = deque()
         # Started but not answered.
         self.in_flight = 0
+        # A request is being started; more may have come with it.
+        self._is_beginning = False
         # Responses of this turn of the event loop, written together at its end.
         self._responses: list[bytes] = []
         self._responses_bytes = 0
@@ -199,7 +201,9 @@ class _Connection(asyncio.Protocol):
             self.hang_up(PROTOCOL, "a response to nothing: clients send requests, [0, id, method, params]")
             return
         self.in_flight += 1
+        self._is_beginning = True
         begin_request(self._front.begin, RpcCall(self, message.message_id, len(message.params)), message)
+        self._is_beginning = False
 
     def send(self, response: bytes) -> None:
         """Send the response to a request that was started here; drop it if the client has gone."""
@@ -207,20 +211,23 @@ class _Connection(asyncio.Protocol):
         if self._transport.is_closing():
             return
         if not self._responses:
-            self._front.flush_soon(self)
+            if not self.in_flight and not self._is_beginning and self._is_reading:
+                # No other response can join it, and the client can go on while others are answered.
+                self._transport.write(response)
+                return
+            self._loop.call_soon(self._flush)
         self._responses.append(response)
         self._responses_bytes += len(response)
         if self.caller is STRANGER:
             self.close()
 
-    def flush(self) -> None:
-        """Write the responses of this turn."""
+    def _flush(self) -> None:
         if self._responses:
             responses, self._responses, self._responses_bytes = self._responses, [], 0
             self._transport.write(responses[0] if len(responses) == 1 else b"".join(responses))
         if self._backlog:
             self._work_off()
-        elif not self._is_reading:
+        else:
             self._set_reading()
 
     def _set_reading(self) -> None:
@@ -271,8 +278,6 @@ class ClientFront:
         self.patience = Patience(limits)
         # Clients that have sent much, in the order of their next turns.
         self._resting: deque[_Connection] = deque()
-        # Clients with responses of this turn.
-        self._answered: list[_Connection] = []
         self._hang_ups = Repeats()
         self._look_timer: asyncio.TimerHandle | None = None
 
@@ -354,17 +359,6 @@ class ClientFront:
         if (timer := self._strangers.pop(connection, None)) is not None:
             timer.cancel()
         self.patience.forget(connection)
-
-    def flush_soon(self, connection: _Connection) -> None:
-        """Have it write its responses at the end of this turn."""
-        if not self._answered:
-            self.loop.call_soon(self._flush)
-        self._answered.append(connection)
-
-    def _flush(self) -> None:
-        answered, self._answered = self._answered, []
-        for connection in answered:
-            connection.flush()
 
     def rest(self, connection: _Connection) -> None:
         """Let it send more when it is its turn again."""

@@ -52,8 +52,8 @@ from raftpay.storage.snapshots import SnapshotInfo
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
 
-# A follower applies so much log in about a millisecond.
-DEFERRED_BYTES_MAX: Final = 64 * 1024
+# So much log is applied in a few milliseconds.
+LITTLE_BYTES: Final = 64 * 1024
 
 
 class Engine:
@@ -147,8 +147,11 @@ class Engine:
             stock.role == LEADER
             or stock.applied_index < self.applier.due_index
             or self.reads.is_waiting
-            or self.log.journal.bytes_after(stock.applied_index) > DEFERRED_BYTES_MAX
+            or not self._is_little_left()
         )
+
+    def _is_little_left(self) -> bool:
+        return self.log.journal.bytes_after(self.stock.applied_index) <= LITTLE_BYTES
 
     @property
     def is_ready(self) -> bool:
@@ -256,6 +259,8 @@ class Engine:
         """
         if self.stock.role == LEADER and self.stock.commit_index < self.log.journal.last_index:
             self._commit_to(self.replication.committed())
+            if self.stock.applied_index < self.stock.commit_index and self._is_little_left():
+                self.applier.advance()  # Clients wait: before whatever else has arrived.
 
     def _commit_to(self, commit_index: int) -> None:
         before = self.stock.commit_index
