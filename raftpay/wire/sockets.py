@@ -28,6 +28,8 @@ UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
 # Length of struct tcp_info (linux/tcp.h) up to tcpi_delivery_rate, a u64 of bytes per second, and that field's offset.
 _TCP_INFO_BYTES: Final = 168
 _DELIVERY_RATE: Final = 160
+# A Python that was built for old systems, as conda's is, lacks this name of linux/tcp.h.
+_TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
@@ -159,7 +161,7 @@ class SendBuffer:
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
-            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MIN)
+            raw.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MIN)
             self._socket = raw
 
     def follow_line(self) -> None:
@@ -171,7 +173,7 @@ class SendBuffer:
             return  # a kernel before 4.9
         (rate_bytes_s,) = struct.unpack_from("=Q", info, _DELIVERY_RATE)
         unsent = min(max(UNSENT_BYTES_MIN, int(rate_bytes_s * UNSENT_S)), UNSENT_BYTES_MAX)
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, unsent)
+        self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, unsent)
 
 
 def _is_ipv4(host: str) -> bool:

@@ -28,6 +28,7 @@ from raftpay.recovery.rebuilding import rebuilt
 from raftpay.recovery.store import FolderStore
 from raftpay.storage.disk import RealDisk
 from tests.failpoints.steps import ARMED_NAME, DONE_NAME
+from tests.pidfds import pidfd_open, pidfd_send_signal
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 DEADLINE_S = 60.0
@@ -57,7 +58,7 @@ class LauncherNode:
         assert self._launcher.stdin is not None
         self._launcher.stdin.write("\n")
         self._launcher.stdin.flush()
-        self._life = os.pidfd_open(int(self._line()))
+        self._life = pidfd_open(int(self._line()))
 
     def has_ended(self) -> bool:
         return self._life is None or bool(select.select([self._life], [], [], 0)[0])
@@ -66,7 +67,7 @@ class LauncherNode:
         """End the life by this signal, if it has not ended itself; returns how it ended: -9 by SIGKILL."""
         assert self._life is not None
         with contextlib.suppress(ProcessLookupError):  # ended, and seen by the launcher
-            signal.pidfd_send_signal(self._life, number)
+            pidfd_send_signal(self._life, number)
         os.close(self._life)
         self._life = None
         return int(self._line())

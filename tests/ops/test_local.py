@@ -16,6 +16,7 @@ import pytest
 from raftpay.errors import ConfigError, LocalClusterError
 from raftpay.ops.local import LocalCluster, NodeState
 from tests.conftest import QUICK
+from tests.pidfds import pidfd_open, pidfd_send_signal
 
 READY_S = 30.0
 END_S = 10.0
@@ -183,7 +184,7 @@ sys.stdin.read()
         assert owner.stdout is not None
         nodes = [int(pid) for pid in owner.stdout.readline().split()]
         assert len(nodes) == 3
-        handles = [os.pidfd_open(pid) for pid in nodes]
+        handles = [pidfd_open(pid) for pid in nodes]
 
         owner.kill()
 
@@ -193,7 +194,7 @@ sys.stdin.read()
     finally:
         for handle in handles:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
+                pidfd_send_signal(handle, signal.SIGKILL)
             os.close(handle)
     # The directory is free again.
     successor = LocalCluster(tmp_path)
