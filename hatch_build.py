@@ -4,6 +4,7 @@ raftpay works without it, so a missing compiler is only a warning.
 """
 
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -14,7 +15,10 @@ from typing import Any
 from zlib import crc32
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from packaging.tags import sys_tags
 
+# The oldest that all 64-bit machines have a tag for.
+GLIBC_MINOR_MIN = 17
 FOLDER = Path("raftpay", "native")
 
 
@@ -22,14 +26,31 @@ class NativeBuildHook(BuildHookInterface[Any]):
     """Called by hatchling for each wheel. An installation in place is one, too."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        for built in build(Path(self.root)):
-            build_data["artifacts"].append(built.relative_to(self.root).as_posix())
-            build_data["pure_python"], build_data["infer_tag"] = False, True
+        modules = build(Path(self.root))
+        if not modules:
+            return
+        build_data["artifacts"] += [module.relative_to(self.root).as_posix() for module in modules]
+        build_data["pure_python"], build_data["infer_tag"] = False, True
+        # Flags of one's own may add libraries, or instructions that other processors lack.
+        if version == "standard" and not os.environ.get("CFLAGS") and (tag := portable_tag(modules)):
+            build_data["tag"] = tag
+
+
+def portable_tag(modules: list[Path]) -> str | None:
+    """The tag for every Linux with a glibc that has what the modules use (PEP 600). They need no other library."""
+    used = [int(minor) for module in modules for minor in re.findall(rb"GLIBC_2\.(\d+)", module.read_bytes())]
+    wanted = f"manylinux_2_{max([GLIBC_MINOR_MIN, *used])}_"
+    return next((str(tag) for tag in sys_tags() if tag.platform.startswith(wanted)), None)
 
 
 def build(root: Path) -> list[Path]:
-    """Compiles the modules. Returns those that could be compiled; raftpay uses all or none."""
-    return [module for source in sorted((root / FOLDER).glob("*.pyx")) if (module := compiled(source)) is not None]
+    """Compiles the modules. Returns all of them or none, as raftpay uses them."""
+    modules = []
+    for source in sorted((root / FOLDER).glob("*.pyx")):
+        if (module := compiled(source)) is None:
+            return []
+        modules.append(module)
+    return modules
 
 
 def compiled(source: Path) -> Path | None:
@@ -42,7 +63,8 @@ def compiled(source: Path) -> Path | None:
         return module
     with tempfile.TemporaryDirectory(dir=source.parent) as folder:
         translated, made = Path(folder, "module.c"), Path(folder, module.name)
-        compiler = shlex.split(sysconfig.get_config_var("LDSHARED"))
+        # Without the folders of this machine's Python.
+        compiler = [word for word in shlex.split(sysconfig.get_config_var("LDSHARED")) if "-rpath," not in word]
         flags = ["-O3", "-fPIC", "-I", sysconfig.get_path("include"), *shlex.split(os.environ.get("CFLAGS", ""))]
         flags.append(f"-DRAFTPAY_SOURCE={crc32(source.read_bytes())}")
         try:

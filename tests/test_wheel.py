@@ -1,0 +1,38 @@
+"""What `pip wheel` makes."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from zipfile import ZipFile
+
+ROOT = Path(__file__).resolve().parent.parent
+
+
+def built(tmp_path: Path, *ignored: str) -> tuple[Path, str]:
+    """The wheel of a copy of the project without these files, where no compiler is; and what the build said."""
+    source = tmp_path / "source"
+    for folder in ("raftpay", "cli"):
+        shutil.copytree(ROOT / folder, source / folder, ignore=shutil.ignore_patterns("__pycache__", *ignored))
+    for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, source)
+    command = [sys.executable, "-m", "hatchling", "build", "--target", "wheel"]
+    ended = subprocess.run(command, cwd=source, env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=True)
+    (wheel,) = source.glob("dist/*.whl")
+    return wheel, ended.stderr
+
+
+def test_a_wheel_with_the_compiled_ledger_is_for_other_machines_too(tmp_path: Path) -> None:
+    wheel, _ = built(tmp_path)
+
+    with ZipFile(wheel) as files:
+        modules = [name for name in files.namelist() if name.endswith(".so")]
+    assert "-manylinux_2_" in wheel.name
+    assert len(modules) == 2
+
+
+def test_without_a_compiler_there_is_a_wheel_and_one_warning(tmp_path: Path) -> None:
+    wheel, said = built(tmp_path, "*.so")
+
+    assert wheel.name.endswith("-py3-none-any.whl")
+    assert said.count("raftpay is not compiled") == 1
