@@ -69,16 +69,14 @@ def restore(
     if not dry_run:
         check_none_runs({node.name: node.client for node in config.nodes.values()})
     history = _history(backups, config.cluster_id, founding)
-    if history.cut_off and not points and config.standby is not None:
-        raise Rejected(
-            f"{history.cut_off}. Nothing was written. Run `raftpay backup now --to {url}` at the first cluster, then "
-            "this again"
-        )
     if history.cut_off and not points:
-        raise Rejected(
-            f"{history.cut_off}. Nothing was written. Look for another copy of the backup, or for a node's disk; to go "
-            f"on without these entries, add --to-index {history.end}"
+        way_out = (
+            "Look for another copy of the backup, or for a node's disk; to go on without these entries, add "
+            f"--to-index {history.end}"
+            if config.standby is None
+            else f"Run `raftpay backup now --to {url}` at the first cluster, then this again"
         )
+        raise Rejected(f"{history.cut_off}. Nothing was written. {way_out}")
     index = history.end if to_index is None else to_index
     if to_time is not None or before is not None:
         say("Searching the log for that point")

@@ -31,14 +31,14 @@ class Paged:
     """
 
     def __init__(self, *sections: bytes | memoryview) -> None:
-        self._sections = sections
+        self._sections = [memoryview(section) for section in sections]
 
     def __iter__(self) -> Iterator[bytes]:
         number = first_crc = 0
-        for section in map(memoryview, self._sections):
+        for section in self._sections:
             pages: list[bytes | memoryview] = []
             for start in range(0, len(section), CONTENT_BYTES):
-                content = section[start : start + CONTENT_BYTES]
+                content: bytes | memoryview = section[start : start + CONTENT_BYTES]
                 if len(content) < CONTENT_BYTES:
                     content = bytes(content).ljust(CONTENT_BYTES, b"\0")
                 crc = _crc_of(content, number, first_crc)

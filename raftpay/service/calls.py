@@ -47,6 +47,9 @@ class Outlet(Protocol):
         """The other end has shown this caller's token."""
         ...
 
+    in_flight: int
+    """How many of its requests have been started and not answered."""
+
     lineage: int | None
     """Of the books that the other end knows; None if it did not say."""
 

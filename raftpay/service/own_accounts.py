@@ -14,15 +14,14 @@ from raftpay.ledger import Account, AccountFlag, CreateAccounts, CreateTransfers
 from raftpay.operations import Operation, Operations, Role
 from raftpay.service.requests import CheckedRequest
 
-_accounts_of: Final = msgspec.msgpack.Decoder(CreateAccounts).decode
-_transfers_of: Final = msgspec.msgpack.Decoder(CreateTransfers).decode
+_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers).decode
 # The ids that `raftpay pay` makes (payments/register.py, ids.py). They are predictable, and taking one blocks a file.
 _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
 
 
-def _used_by_transfers(request: CheckedRequest) -> Iterator[str]:
+def _used_by_transfers(request: CreateTransfers) -> Iterator[str]:
     """A post or void may leave its accounts out, and a reversal has to: they count as somebody else's."""
-    for event in _transfers_of(request.encoded).events:
+    for event in request.events:
         yield event.debit_account
         # The amount of a balancing transfer tells the balance.
         if event.flags & (TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT):
@@ -31,7 +30,7 @@ def _used_by_transfers(request: CheckedRequest) -> Iterator[str]:
 
 # The accounts that a request uses. Operations that are missing here concern all accounts.
 _USED: Final[dict[Operation[Any, Any], Callable[[Any], Iterable[str]]]] = {  # Any: each row has types of its own
-    Operations.create_accounts: lambda request: (event.id for event in _accounts_of(request.encoded).events),
+    Operations.create_accounts: lambda request: (event.id for event in request.events),
     Operations.create_transfers: _used_by_transfers,
     Operations.operate: lambda request: [request.account_id],
     Operations.lookup_accounts: lambda request: request.ids,
@@ -60,14 +59,16 @@ def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -
         return ""
     if operation not in _USED:
         return f"{operation.name} concerns all accounts"
+    if isinstance(request, CheckedRequest):
+        request = _batch_of(request.encoded)
     foreign = next((name for name in _USED[operation](request) if not name.startswith(prefix)), None)
     if foreign is not None:
         used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
         return f"{operation.name} {used}"
     if operation is Operations.create_accounts:
-        return _complaint_about_limits(_accounts_of(request.encoded).events)
+        return _complaint_about_limits(request.events)
     if operation is Operations.create_transfers:
-        ids = (event.id for event in _transfers_of(request.encoded).events)
+        ids = (event.id for event in request.events)
         if reserved := next(filter(_OF_PAY.match, ids), None):
             return f"ids like {reserved!r} are those of `raftpay pay`: begin yours with a name of your own"
     return ""

@@ -72,7 +72,8 @@ class LinearizableReads:
 
     def _has_room(self, call: Call) -> bool:
         count, size_bytes = len(self._waiting) + self._due.count, self._waiting_bytes + self._due.size_bytes
-        if count >= self._waiting_max:
+        # There are as many places again for connections that ask nothing else, which a flood must not keep out.
+        if count >= self._waiting_max * (1 if call.outlet.in_flight > 1 else 2):
             call.refuse(OVERLOADED, f"{count} reads are waiting already (queue_requests_max); try again later")
         elif call.size_bytes > max(_SHORT_BYTES_MAX, self._size_bytes_max - size_bytes):
             call.refuse(OVERLOADED, f"reads of {size_bytes} bytes are waiting already; try again later")

@@ -28,6 +28,7 @@ def test_access_is_given_used_taken_back_and_on_record(tmp_path: Path) -> None:
             (tls / "shop.token").write_text(added.stdout)
             paid = await run("transfer", "create", "a", "b", "1.00", "--id", "t1", certificate="shop.token")
             refused = await run("transfer", "create", "b", "a", "1.00", certificate="shop.token")
+            named = await run("transfer", "create", "b", "a", "1.00", "--id", "t2", certificate="shop.token")
             await run("transfer", "a", "b", "1.00", "--pending", "--id", "hold", certificate="shop.token")
             posts = [await run("transfer", "--post", "hold", "--id", "p", certificate="shop.token") for _ in range(2)]
             again = await run("access", "add", "shop", "--role", "payer")
@@ -53,8 +54,8 @@ def test_access_is_given_used_taken_back_and_on_record(tmp_path: Path) -> None:
             assert "shpo" not in removed.stderr
             assert "the token is unknown, or was taken back" in late.stderr
             assert {result.exit_code for result in (refused, again, oneself)} == {ExitCode.REFUSED}
-            # It may have been sent under this id while the token was valid.
-            assert late.exit_code == ExitCode.OUTCOME_UNKNOWN
+            # It may have been sent under this id while the token was valid, or by somebody who may.
+            assert late.exit_code == named.exit_code == ExitCode.OUTCOME_UNKNOWN
             assert [post.exit_code for post in posts] == [ExitCode.OK] * 2
             assert "operator would lock itself out" in oneself.stderr
             # A lost token must not look like a cluster that is down: somebody would restart it.

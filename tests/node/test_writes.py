@@ -307,6 +307,19 @@ def test_a_full_queue_refuses_more_as_overloaded(run_cluster: RunCluster) -> Non
     run_scenario(scenario)
 
 
+def test_a_flood_of_reads_does_not_keep_out_the_only_read_of_another_client(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(SLOW + "[limits]\nqueue_requests_max = 3\n") as cluster:
+            leader = await cut_off_leader(cluster)
+            flood, modest = await cluster.client(leader), await cluster.client(leader)
+            asked = [flood.send("lookup_accounts", ["alice"]) for _ in range(10)]
+            assert (await flood.refusal_of(asked[-1]))[0] == "overloaded"
+
+            assert await modest.call("lookup_accounts", ["nobody"], "local") == [None]
+
+    run_scenario(scenario)
+
+
 def test_what_waits_too_long_is_unavailable_before_the_log_and_unknown_in_it(run_cluster: RunCluster) -> None:
     settings = SLOW + "[limits]\nrequest_timeout_s = 0.2\n[commit]\ncommands_in_flight_max = 1\n"
 

@@ -6,6 +6,8 @@ import pytest
 
 from raftpay.errors import WrongBooksError
 from raftpay.raft.books import Books
+from raftpay.raft.handover import Handover
+from raftpay.raft.messages import TimeoutNow
 from tests.raft.lab import FREQUENT, Clock, Lab, simulated_clock
 
 
@@ -139,3 +141,35 @@ def test_no_snapshot_is_made_while_it_may_hold_wrong_books(clock: Clock) -> None
         member.engine.notes.books.sampled(member.engine.applied_index + 1, 3)
     lab.run_s(1)
     assert all(member.snapshots.index > 0 for member in both if member.snapshots is not None)
+
+
+@pytest.mark.parametrize(("size", "gone"), [(3, ["n3"]), (5, ["n3", "n4", "n5"])])
+def test_a_leader_whose_books_are_in_doubt_asks_another_to_lead(clock: Clock, size: int, gone: list[str]) -> None:
+    """Seeds 54000080 and 110000606. Of five, two cannot commit the last entry."""
+    lab = Lab(clock, size=size)
+    leader = lab.elect("n1")
+    lab.run_s(1)
+    for name in gone:
+        lab.kill(name)
+    for digest, member in enumerate(lab.members.values(), 1):
+        member.engine.notes.books.sampled(member.engine.applied_index, digest)
+    lab.propose(b"x")
+    lab.run_s(0.2)
+    handover = Handover(leader, until=None, successors=lambda _: [])
+    handover.tick()
+
+    clock.now_s += 10
+    handover.tick()
+
+    assert lab.deliver("n1", "n2") == TimeoutNow(leader.term)
+
+
+def test_the_clock_of_a_member_that_is_gone_counts_no_longer(clock: Clock) -> None:
+    """Seed 52000556: it was wrong, and has been set right since; then the leader's own went wrong in the same way."""
+    lab = Lab(clock)
+    leader = lab.elect("n1")
+    lab.run_s(1)
+
+    lab.kill("n3")
+
+    assert leader.notes.clocks.known == ["n1", "n2"]

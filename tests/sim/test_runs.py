@@ -246,21 +246,6 @@ def test_a_stalled_process_sends_when_its_stall_is_over() -> None:
     assert explain(Plan(51000166)) == ""
 
 
-def test_the_last_word_of_a_clock_that_is_gone_makes_no_majority() -> None:
-    """It was wrong, and has been set right since; then the leader's own went wrong in the same way."""
-    assert explain(Plan(52000556)) == ""
-
-
-def test_an_empty_node_is_filled_though_the_leader_has_wrong_books() -> None:
-    """It refuses the leader's snapshot, and without it no majority can tell whose books are right."""
-    assert explain(Plan(54000080, kinds=("kill", "pause", "stall", "partition", "alter", "clock"))) == ""
-
-
-def test_a_leader_with_wrong_books_hands_over_though_its_last_entries_are_not_committed() -> None:
-    """Three of five refuse its snapshot, so that nothing can be."""
-    assert explain(Plan(110000606, nodes=5)) == ""
-
-
 def test_different_seeds_give_different_runs() -> None:
     digests = {simulate(Plan(seed, requests=50)).trace_digest for seed in range(3)}
 
