@@ -1,8 +1,11 @@
 """Where a node's processor time goes: checks, applies and seals bulk transfers in this process, without a cluster.
 
 `python -m bench.applying` prints microseconds per transfer; RAFTPAY_PURE=1 measures the Python ledger.
+`--accounts` and `--transfers` show whether large books and a long history cost more.
 """
 
+import argparse
+import gc
 import tempfile
 import time
 from collections import defaultdict
@@ -18,13 +21,16 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.ledger import Account, Ledger
 from raftpay.ledger.types import BATCH_EVENTS_MAX
+from raftpay.node.run import keep_memory
 from raftpay.ops.bench.books import CURRENCY, account_id
 from raftpay.ops.bench.loads import Transfers
 from raftpay.replica.machine import Machine
 from raftpay.service.requests import build_command, check_create_accounts, check_create_transfers
 from raftpay.storage.disk import RealDisk
+from raftpay.storage.files import finish
 
-BATCHES = 100
+MILLION = 1_000_000
+ROWS_MAX = 10
 SECOND = 10**9
 
 
@@ -41,42 +47,59 @@ class Meter:
         self.seconds[step] += time.process_time() - began
 
 
-def run(folder: Path, batches: int) -> dict[str, float]:
-    """Microseconds per transfer, by step."""
-    meter, made = Meter(), Transfers(ACCOUNTS)
-    archive = Archive.open(RealDisk(folder), "bench")
-    ledger = Ledger(SealedFiles(archive))
-    machine = Machine(ledger, archive)
-    for first in range(0, ACCOUNTS, BATCH_EVENTS_MAX):
-        accounts = [
-            Account(account_id(number), CURRENCY) for number in range(first, min(first + BATCH_EVENTS_MAX, ACCOUNTS))
-        ]
-        machine.apply(1, build_command(ledger.time + 1, [check_create_accounts(msgspec.msgpack.encode(accounts))]))
-    for index in range(2, batches + 2):
-        events = msgspec.msgpack.encode(made.take(BATCH_EVENTS_MAX))
-        with meter.of("check (leader)"):
-            payload = build_command(index * SECOND, [check_create_transfers(events)])
-        with meter.of("read, look up old ids"):
-            while not machine.prepare(index, payload):
+class Books:
+    """A ledger with its archive, and transfers for it."""
+
+    def __init__(self, folder: Path, accounts: int) -> None:
+        self._archive = Archive.open(RealDisk(folder), "bench")
+        self._ledger = Ledger(SealedFiles(self._archive))
+        self._machine = Machine(self._ledger, self._archive)
+        self._made, self._index = Transfers(accounts), 1
+        for first in range(0, accounts, BATCH_EVENTS_MAX):
+            numbers = range(first, min(first + BATCH_EVENTS_MAX, accounts))
+            events = msgspec.msgpack.encode([Account(account_id(number), CURRENCY) for number in numbers])
+            self._machine.apply(1, build_command(self._ledger.time + 1, [check_create_accounts(events)]))
+        # The first segment has all accounts.
+        while not self._archive.segments:
+            self.pay(Meter())
+
+    def pay(self, meter: Meter) -> None:
+        """One batch."""
+        self._index += 1
+        events = msgspec.msgpack.encode(self._made.take(BATCH_EVENTS_MAX))
+        with meter.of("check"):
+            payload = build_command(self._index * SECOND, [check_create_transfers(events)])
+        with meter.of("read"):
+            while not self._machine.prepare(self._index, payload):
                 continue
         with meter.of("apply"):
-            machine.apply(index, payload)
-        for segment in ledger.segments():
+            self._machine.apply(self._index, payload)
+        for segment in self._ledger.segments():
             with meter.of("seal"):
-                for _ in archive.seal(segment.rows()):
-                    continue
-                archive.store.rest()
-            ledger.drop_before(segment.number + 1)
-    archive.close()
-    return {step: seconds / batches / BATCH_EVENTS_MAX * 1e6 for step, seconds in meter.seconds.items()}
+                finish(self._archive.seal(segment.rows()))
+                self._ledger.drop_before(segment.number + 1)
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=".") as folder:
-        found = run(Path(folder), BATCHES)
+    parser = argparse.ArgumentParser(prog="python -m bench.applying", description=__doc__)
+    parser.add_argument("--accounts", type=int, default=ACCOUNTS, help=f"between how many ({ACCOUNTS:,})")
+    parser.add_argument("--transfers", type=int, default=MILLION, help=f"how many ({MILLION:,})")
+    arguments = parser.parse_args()
+    # As in a node.
+    gc.disable()
+    keep_memory()
+    step = max(MILLION, arguments.transfers // ROWS_MAX)
+    batches = step // BATCH_EVENTS_MAX
     print(f"µs per transfer, ledger {'compiled' if native.IS_COMPILED else 'in Python'}")
-    for step, microseconds in {**found, "together": sum(found.values())}.items():
-        print(f"{step:24}{microseconds:6.2f}")
+    with tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=".") as folder:
+        books = Books(Path(folder), arguments.accounts)
+        for done in range(0, arguments.transfers, step):
+            meter = Meter()
+            for _ in range(batches):
+                books.pay(meter)
+            seconds = {**meter.seconds, "together": sum(meter.seconds.values())}
+            cells = (f"{name} {taken / batches / BATCH_EVENTS_MAX * 1e6:.2f}" for name, taken in seconds.items())
+            print(f"up to {done + step:>11,}", *cells, sep="   ", flush=True)
 
 
 if __name__ == "__main__":

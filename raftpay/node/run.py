@@ -79,7 +79,7 @@ async def _run(config: ClusterConfig, name: str) -> None:
     # would block the loop for longer the more there are.
     gc.freeze()
     gc.set_threshold(50_000, 50, 1_000)
-    _return_memory()
+    keep_memory()
     allow_files()
     node = await Node.start(config, name)
     if node.tls is not None:
@@ -101,11 +101,9 @@ async def _run(config: ClusterConfig, name: str) -> None:
     raise EngineStoppedError(f"node {name} stopped itself: {type(error).__name__}: {error}") from error
 
 
-def _return_memory() -> None:
-    """Return large blocks of memory to the system when they are freed.
-
-    Not those of a full log entry, or of a segment that is sealed: they are needed again soon, and fresh pages from the
-    system cost more than what is done with them.
+def keep_memory() -> None:
+    """Keep freed blocks of the size of a log entry, or of a segment that is sealed: they are needed again soon, and
+    fresh pages from the system cost more than what is done with them. Larger ones are returned.
     """
     # Missing with other C libraries; that only costs memory.
     with contextlib.suppress(OSError, AttributeError):

@@ -18,11 +18,11 @@ from raftpay.storage.background import Background, Steps
 logger = logging.getLogger("raftpay.node")
 
 _RETRY_S: Final = 5.0
-# The brake acts after each block, from so many unsealed segments on, and harder the more there are.
-_UNSEALED_MAX: Final = 1.6
-_REST_S_PER_SEGMENT: Final = 0.15
-# Payments go on even if sealing hangs.
-_REST_S_MAX: Final = 0.15
+# From so many unsealed segments on, blocks of the ledger keep a distance in time, which grows with each segment more.
+_UNSEALED_MAX: Final = 1.4
+_DISTANCE_S_PER_SEGMENT: Final = 0.25
+# So payments go on even if sealing hangs, and up to 27,000 a second are never slowed down.
+_DISTANCE_S_MAX: Final = 0.15
 
 
 class Sealing:
@@ -39,7 +39,9 @@ class Sealing:
         self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
         self._is_busy = False
         self._retry_at_s = 0.0
-        self._rest, self._unsealed = rest, 0.0
+        self._rest = rest
+        # As of the last block: how much was unsealed, and when applying went on.
+        self._unsealed = self._block_s = 0.0
 
     def look(self) -> None:
         """Start to seal if there is anything to seal. Called after each command, on the event loop."""
@@ -56,8 +58,13 @@ class Sealing:
 
     def _brake(self) -> None:
         before, self._unsealed = self._unsealed, self._ledger.segments_in_memory
-        if self._unsealed > max(before, _UNSEALED_MAX):
-            self._rest(min(_REST_S_MAX, (self._unsealed - _UNSEALED_MAX) * _REST_S_PER_SEGMENT))
+        if self._unsealed > before:
+            now_s = self._clock()
+            distance_s = min(_DISTANCE_S_MAX, (self._unsealed - _UNSEALED_MAX) * _DISTANCE_S_PER_SEGMENT)
+            rest_s = min(distance_s, self._block_s + distance_s - now_s)
+            self._block_s = now_s + max(0.0, rest_s)
+            if rest_s > 0:
+                self._rest(rest_s)
 
     def _steps(self, segment: Segment) -> Steps:
         rows = segment.rows()

@@ -335,7 +335,7 @@ def test_the_further_sealing_is_behind_the_longer_applying_rests_after_each_bloc
     books = Books()
     books.pay(100)
     books.is_put_off = True
-    books.pay(30)
+    books.pay(25)
     assert books.rests == []
 
     books.pay(100)
@@ -343,6 +343,17 @@ def test_the_further_sealing_is_behind_the_longer_applying_rests_after_each_bloc
     assert len(books.rests) == 100 // 5
     assert books.rests == sorted(books.rests)
     assert books.rests[0] < books.rests[-2] == books.rests[-1] < 0.2
+
+
+def test_a_moderate_load_is_not_slowed_down_however_far_sealing_is_behind() -> None:
+    books = Books()
+    books.is_put_off = True
+
+    for _ in range(40):
+        books.now_s += 0.2
+        books.pay(5)
+
+    assert books.rests == []
 
 
 def test_a_full_disk_puts_sealing_off_and_it_goes_on_when_there_is_room() -> None:
