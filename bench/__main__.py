@@ -12,7 +12,7 @@ import sys
 import tempfile
 import time
 from contextlib import ExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import msgspec
@@ -26,8 +26,9 @@ from raftpay.ops.local import LocalCluster
 from raftpay.ops.picture.timeline import percentile
 
 FSYNCS = 300
-# The loads of `raftpay bench` that pay, and one more.
+# The loads of `raftpay bench` that pay, and two more.
 WORKS = {
+    "bulk-several": replace(LOADS["bulk"], payers=4),
     **{name: load for name, load in LOADS.items() if not load.is_reading},
     "single-sync": Load("single-sync", "the same, with the blocking client"),
 }

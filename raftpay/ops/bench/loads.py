@@ -95,7 +95,7 @@ class Transfers:
         debits = dice.choices(range(accounts), k=max(_PAIRS_MIN, 2 * accounts))
         distances = dice.choices(range(1, accounts), k=len(debits))
         credits = [names[debit - distance] for debit, distance in zip(debits, distances, strict=True)]
-        ids = map(f"bench:{time.time_ns():x}-{{}}".format, itertools.count(1))
+        ids = map(f"bench:{time.time_ns():x}-%d".__mod__, itertools.count(1))
         sides = itertools.cycle([names[debit] for debit in debits]), itertools.cycle(credits)
         self._made = map(Transfer, ids, *sides, itertools.repeat(100))
 
