@@ -8,7 +8,6 @@ a slice.
 from collections.abc import Callable
 
 from raftpay.errors import EngineStoppedError, LeadershipLostError
-from raftpay.raft.determinism import now
 from raftpay.raft.entries import MEMBERS, NO_OP, REGULAR
 from raftpay.raft.log import RaftLog
 from raftpay.raft.stock_engine import StockEngine
@@ -30,21 +29,10 @@ class Applier:
         self._log, self._stock, self.prepare, self.apply = log, stock, prepare, apply
         # Applying has begun up to here, and goes on slice by slice.
         self.due_index = 0
-        self._rest_until_s: float | None = None
         # The next entry is not ready yet; each slice prepares it a bit further.
         self._is_preparing = False
         # Entries proposed here and not answered yet.
         self._proposals: dict[int, Done] = {}
-
-    def rest(self, seconds: float) -> None:
-        """Apply nothing more for so long."""
-        self._rest_until_s = now() + seconds
-
-    @property
-    def is_resting(self) -> bool:
-        if self._rest_until_s is not None and now() >= self._rest_until_s:
-            self._rest_until_s = None
-        return self._rest_until_s is not None
 
     def proposed(self, index: int, done: Done) -> None:
         """Remember the proposer of an entry that was appended."""
@@ -63,7 +51,7 @@ class Applier:
         """Apply some of what is committed. Raises EngineStoppedError if that is impossible (S8, S18)."""
         stock = self._stock
         first, last = stock.applied_index + 1, stock.commit_index
-        if first > last or self.is_resting:
+        if first > last:
             return
         self.due_index = last
         for entry in self._log.committed(first, first if self._is_preparing else last):
@@ -84,5 +72,3 @@ class Applier:
             if done is not None:
                 done(result, None)
             stock.applied_index = entry.index
-            if self._rest_until_s is not None:
-                return

@@ -112,7 +112,7 @@ class Driver:
         if self._waiters:
             self._stepped.set()
             self._stepped.clear()
-        if self._engine.is_behind and not self._engine.applier.is_resting:
+        if self._engine.is_behind:
             # A long log is applied in slices, so that messages and heartbeats are handled in between.
             self._step_soon()
 

@@ -356,10 +356,6 @@ class RaftNode:
         """
         return not self.failure.done() and await self._handover.to_another(timeout_s)
 
-    def rest(self, seconds: float) -> None:
-        """Apply no entries for so long; everything else goes on. They wait in the journal, and their proposers, too."""
-        self._engine.applier.rest(seconds)
-
     def cannot_serve(self, why: str) -> None:
         """Ask another node to lead, unless one was asked a moment ago."""
         self._handover.cannot_serve(why)

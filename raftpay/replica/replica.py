@@ -60,12 +60,13 @@ class ReplicaParts:
 class Replica:
     """The books of one data directory, and their parts.
 
-    raft, background, scrubbing: set by `join`.
+    raft, background, scrubbing, sealing: set by `join`.
     """
 
     raft: RaftNode
     background: Background
     scrubbing: Scrubbing
+    sealing: Sealing
 
     def __init__(self, disk: Disk, options: ReplicaOptions, parts: ReplicaParts) -> None:
         """Called by `open`."""
@@ -115,7 +116,8 @@ class Replica:
         self.scrubbing = self._parts.scrubbing(self._options.scrub, parts_scrubbed, parts.clock_ns)
         self.archive.on_repaired = self.scrubbing.note_repaired_in_use
         self.machine.on_sample = raft.notes.books.sampled
-        self.machine.on_applied = Sealing(self.ledger, self.archive, self.background, loop.time, raft.rest).look
+        self.sealing = Sealing(self.ledger, self.archive, self.background, loop.time)
+        self.machine.on_applied = self.sealing.look
 
     def _failed(self, failure: "asyncio.Future[Exception]") -> None:
         if not failure.cancelled():

@@ -1,7 +1,7 @@
 """Sealing: writes complete segments of the ledger into the archive, off the event loop; then they leave memory.
 
 No answer depends on when that happens. A full disk delays it, and the ledger keeps the rows until there is space.
-If rows come faster than they are sealed, applying is slowed down until the two keep pace: else memory would run out.
+If rows come faster than they are sealed, a leader slows them down: else its memory would run out.
 """
 
 import logging
@@ -26,21 +26,17 @@ _DISTANCE_S_MAX: Final = 0.15
 
 
 class Sealing:
-    """Seals one node's history. clock: seconds, of the node's event loop. rest: as RaftNode.rest."""
+    """Seals one node's history. clock: seconds, of the node's event loop.
 
-    def __init__(
-        self,
-        ledger: Ledger,
-        archive: Archive,
-        background: Background,
-        clock: Callable[[], float],
-        rest: Callable[[float], None],
-    ) -> None:
+    on_behind: called with the seconds for which no more rows should come.
+    """
+
+    def __init__(self, ledger: Ledger, archive: Archive, background: Background, clock: Callable[[], float]) -> None:
         self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
         self._is_busy = False
         self._retry_at_s = 0.0
-        self._rest = rest
-        # As of the last block: how much was unsealed, and when applying went on.
+        self.on_behind: Callable[[float], None] = lambda seconds: None
+        # As of the last block: how much was unsealed, and when more could come.
         self._unsealed = self._block_s = 0.0
 
     def look(self) -> None:
@@ -64,7 +60,7 @@ class Sealing:
             rest_s = min(distance_s, self._block_s + distance_s - now_s)
             self._block_s = now_s + max(0.0, rest_s)
             if rest_s > 0:
-                self._rest(rest_s)
+                self.on_behind(rest_s)
 
     def _steps(self, segment: Segment) -> Steps:
         rows = segment.rows()

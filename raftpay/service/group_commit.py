@@ -87,7 +87,9 @@ class GroupCommit:
         self._sweep_due = 0
         self._drained: asyncio.Future[None] | None = None
         self.may_acknowledge: Callable[[], bool] = lambda: True
+        self._rest_timer: asyncio.TimerHandle | None = None
         raft.on_role_change.append(self._role_changed)
+        replica.sealing.on_behind = self._rest
 
     @property
     def in_flight_count(self) -> int:
@@ -163,7 +165,16 @@ class GroupCommit:
     def _has_room(self) -> bool:
         """Whether another command may be in flight. On a long link it need not wait for a whole round trip."""
         more = self._raft.pace.round_trip_us // ROUND_TRIP_STEP_US
-        return len(self._in_flight) < self._commit.commands_in_flight_max + more
+        return self._rest_timer is None and len(self._in_flight) < self._commit.commands_in_flight_max + more
+
+    def _rest(self, seconds: float) -> None:
+        """Let requests wait in the queue for so long."""
+        if self._rest_timer is None and self._raft.is_ready:
+            self._rest_timer = self._loop.call_later(seconds, self._rested)
+
+    def _rested(self) -> None:
+        self._rest_timer = None
+        self._pump()
 
     def _pump(self) -> None:
         self._is_pump_due = False
@@ -348,8 +359,9 @@ class GroupCommit:
     def abandon(self) -> None:
         """Leave no timer running, and no call without an answer."""
         self._stop_sweeping()
-        if self._deadline_timer is not None:
-            self._deadline_timer.cancel()
+        for timer in (self._deadline_timer, self._rest_timer):
+            if timer is not None:
+                timer.cancel()
         for write in self._queue.take_all():
             write.call.refuse(UNAVAILABLE, STOPPING)
         for batch in self._in_flight.values():

@@ -295,9 +295,8 @@ class Books:
         self.waiting: list[tuple[Steps, Done]] = []
         self.is_put_off = False
         self.rests: list[float] = []
-        self.sealing = Sealing(
-            self.ledger, self.archive, Background(self.disk, self, 1), lambda: self.now_s, self.rests.append
-        )
+        self.sealing = Sealing(self.ledger, self.archive, Background(self.disk, self, 1), lambda: self.now_s)
+        self.sealing.on_behind = self.rests.append
         self.apply(CreateAccounts([Account("alice", "EUR"), Account("bob", "EUR")]))
 
     def apply(self, request: CreateAccounts | CreateTransfers) -> None:
@@ -331,7 +330,7 @@ def test_what_is_closed_is_sealed_and_leaves_the_memory() -> None:
     assert books.ledger.segments() == []
 
 
-def test_the_further_sealing_is_behind_the_longer_applying_rests_after_each_block() -> None:
+def test_the_further_sealing_is_behind_the_longer_a_leader_rests_after_each_block() -> None:
     books = Books()
     books.pay(100)
     books.is_put_off = True

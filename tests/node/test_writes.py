@@ -307,6 +307,24 @@ def test_a_full_queue_refuses_more_as_overloaded(run_cluster: RunCluster) -> Non
     run_scenario(scenario)
 
 
+def test_while_sealing_is_behind_writes_wait_and_reads_do_not(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(SLOW) as cluster:
+            leader = await cluster.leader()
+            client = await cluster.client(leader)
+            await client.create_accounts("alice", "bob")
+            index = leader.raft.last_index
+
+            leader.replica.sealing.on_behind(2.0)
+            paid = client.send_transfers(payment("t1"))
+
+            assert await client.call("lookup_transfers", ["t1"]) == [None]
+            assert leader.raft.last_index == index
+            assert (await client.result(paid))[1] == b"\0"
+
+    run_scenario(scenario)
+
+
 def test_a_flood_of_reads_does_not_keep_out_the_only_read_of_another_client(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster(SLOW + "[limits]\nqueue_requests_max = 3\n") as cluster:

@@ -3,7 +3,8 @@
 import pytest
 
 from raftpay.errors import EngineStoppedError, NotLeaderError
-from raftpay.raft.engine import CANDIDATE, FOLLOWER, LEADER
+from raftpay.raft.engine import CANDIDATE, FOLLOWER, LEADER, LITTLE_BYTES
+from raftpay.raft.entries import REGULAR
 from raftpay.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -534,3 +535,19 @@ def test_all_nodes_restart_and_nothing_is_lost(lab: Lab) -> None:
 
     assert len(lab.acknowledged) == 20
     lab.check_outcome()
+
+
+def test_a_follower_leaves_a_small_entry_to_its_tick_and_applies_a_large_one_at_once(clock: Clock) -> None:
+    lab = Lab(clock)
+    leader, follower = lab.elect("n1"), lab.members["n2"].engine
+    lab.run_s(1)
+    for payload, left in ((b"small", 1), (bytes(LITTLE_BYTES), 0)):
+        index = follower.last_index + 1
+        entries = [LogEntry(index, leader.term, REGULAR + payload)]
+
+        follower.receive("n1", AppendEntries(leader.term, index, index - 1, leader.term, entries))
+        follower.advance()
+
+        assert follower.applied_index == index - left
+        follower.tick()
+        assert follower.applied_index == index

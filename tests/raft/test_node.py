@@ -136,22 +136,6 @@ def test_many_proposals_on_their_way_are_answered_in_order(tmp_path: Path) -> No
     with_group(tmp_path, test)
 
 
-def test_a_leader_that_rests_commits_and_answers_only_afterwards(tmp_path: Path) -> None:
-    async def test(group: Group) -> None:
-        leader = await group.leader()
-        follower = next(member for member in group.members.values() if member is not leader)
-        leader.raft.rest(DEADLINE_S)
-
-        result = leader.raft.propose(b"money")
-        await group.wait_applied(follower, b"money")
-
-        assert not result.done()
-        leader.raft.rest(0.01)
-        assert await result == b"MONEY"
-
-    with_group(tmp_path, test)
-
-
 def test_a_follower_refuses_proposals_and_names_the_leader(tmp_path: Path) -> None:
     async def test(group: Group) -> None:
         leader = await group.leader()
