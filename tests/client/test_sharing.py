@@ -186,6 +186,24 @@ def test_callers_of_one_request_each_get_an_error_of_their_own() -> None:
     run(test)
 
 
+def test_deadlines_pass_in_their_own_order_whatever_that_of_the_calls() -> None:
+    async def test(node: Peer, client: AsyncClient) -> None:
+        await client.create_transfer(transfer(0), deadline_s=3600)
+        node.usual = stay_silent
+        late, middle, early = (
+            asyncio.create_task(client.create_transfer(transfer(number), deadline_s=deadline_s))
+            for number, deadline_s in enumerate((3600, 0.3, 0.1), 1)
+        )
+
+        await asyncio.wait([middle])
+
+        assert "within 0.1 s" in str(early.exception())
+        assert "within 0.3 s" in str(middle.exception())
+        assert late.cancel()
+
+    run(test)
+
+
 def test_each_call_keeps_its_own_deadline() -> None:
     async def test(node: Peer, client: AsyncClient) -> None:
         holding = await held(node, client)

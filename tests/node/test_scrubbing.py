@@ -114,7 +114,7 @@ def test_an_entry_that_is_in_memory_no_more_is_fetched_from_a_peer(run_cluster: 
             await cluster.close_node(away)
             await cluster.start(away.name, sizes=SIZES)
             back = cluster.nodes[away.name]
-            await until(lambda: back.raft.commit_index > 8)
+            await until(lambda: back.raft.applied_index > 8)
             assert back.replica.journal.payload_in_memory(6) is None
             name, offset = place_of(back, 6)
             before = bytes_of(back, name)
@@ -146,7 +146,7 @@ def test_a_peer_with_the_same_damage_gives_nothing_and_the_next_one_is_asked(run
                 await cluster.start(node.name, sizes=SIZES)
             await client.call("trial_balance")
             backs = [cluster.nodes[node.name] for node in followers]
-            await until(lambda: all(node.raft.commit_index > 6 for node in backs))
+            await until(lambda: all(node.raft.applied_index > 6 for node in backs))
 
             for node in backs:
                 flip(node, *place_of(node, 4))
@@ -171,7 +171,7 @@ def test_an_entry_that_nobody_has_any_more_is_compacted_away(run_cluster: RunClu
             await cluster.start(sizes=SIZES)
             leader = await cluster.leader()
             client = await cluster.client(leader)
-            await until(lambda: all(node.raft.commit_index > 8 for node in cluster.nodes.values()))
+            await until(lambda: all(node.raft.applied_index > 8 for node in cluster.nodes.values()))
 
             for node in cluster.nodes.values():
                 flip(node, *place_of(node, 4))

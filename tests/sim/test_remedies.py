@@ -49,7 +49,7 @@ def test_without_a_remedy_a_run_soon_fails(name: str, expected: str) -> None:
 def test_without_a_remedy_a_run_with_the_faults_that_it_names_soon_fails(name: str) -> None:
     removal = next(removal for removal in REMOVALS if removal.name == name)
 
-    found = search(removal, nodes=removal.nodes, first=0, seeds=20)
+    found = search(removal, nodes=removal.nodes, first=removal.first, seeds=20)
 
     assert removal.faults
     assert found.violation, found
