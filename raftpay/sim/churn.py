@@ -30,8 +30,7 @@ class Churn:
 
     def may_lose(self, name: str) -> bool:
         """Whether this node's disk may be lost now, in addition to those already damaged."""
-        lost = [member for member in self._members if member.is_damaged or member.is_threatened or member.is_corrupt]
-        unsound = {member.name for member in lost} | {name}
+        unsound = {member.name for member in self._members if not member.is_sound} | {name}
         known = {member.name: self._possible(member) for member in self._members if member.name not in unsound}
         if not any(known.values()):
             return False

@@ -357,6 +357,11 @@ class SimNode:
     # ---- clocks and disk
 
     @property
+    def is_sound(self) -> bool:
+        """Whether nothing is wrong on its disk or in its memory, or about to be."""
+        return not (self.is_damaged or self.is_threatened or self.is_corrupt or self.altered_row is not None)
+
+    @property
     def is_scrubbed(self) -> bool:
         """Whether it reads its disk again and again, to find and repair damage."""
         return self.world.settings.replica.scrub.rate_bytes_max > 0

@@ -159,8 +159,7 @@ class Volumes:
     # ---- disks
 
     def _is_sound(self, member: SimNode) -> bool:
-        is_damaged = member.is_damaged or member.is_threatened or member.is_corrupt or member.altered_row is not None
-        return not (member.is_spare or is_damaged)
+        return member.is_sound and not member.is_spare
 
     def _notes_of(self, member: SimNode) -> list[Any]:  # Any: as above
         return [notes.get(member.name) for notes in self._invariants.of_disks()]
