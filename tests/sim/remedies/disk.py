@@ -124,6 +124,7 @@ REMOVALS: Final = (
         "seed 20000, seed 580",
         "a start relies on marks that the killed process before it has not fsynced",
         (Edit("marks.store_durably() scan.finish_reset()", "scan.finish_reset()"),),
+        remark="a kill and a power loss have to follow each other closely; held by `tests/sim/test_findings.py`",
         faults=("torn",),
     ),
     Removal(
