@@ -7,6 +7,7 @@ the engine, which sends the messages returned here. S.. refer to the defects lis
 import contextlib
 import random
 from collections.abc import Callable
+from typing import Final
 
 from raftpay.errors import DiskFullError, EngineStoppedError
 from raftpay.raft.determinism import now
@@ -15,6 +16,9 @@ from raftpay.raft.membership import Membership
 from raftpay.raft.messages import HeartbeatReply, Outgoing, PreVote, PreVoteReply, RequestVote, TimeoutNow, Vote
 from raftpay.raft.reads import Reads
 from raftpay.raft.stock_engine import CANDIDATE, FOLLOWER, LEADER, StockEngine
+
+# Voters have so many tries before a learner stands.
+REFUSALS_MIN: Final = 4
 
 
 class Elections:
@@ -37,6 +41,8 @@ class Elections:
         self._pre_vote: tuple[int, set[str]] | None = None
         # Voters counted in the current candidacy (S17: stock counts votes, not voters).
         self._votes: set[str] = set()
+        # Pre-votes refused for their older logs since a leader was last heard.
+        self._refusals = 0
 
     def _wait(self) -> None:
         """Give others a whole timeout to speak as leader, drawn anew each time (Raft paper 5.2)."""
@@ -61,7 +67,7 @@ class Elections:
             self._reads.abandon(peer)
             self._membership.promises.note(peer, term=term)
             stock.follow(peer)
-        self._leader_contact_s, self._pre_vote = now(), None
+        self._leader_contact_s, self._pre_vote, self._refusals = now(), None, 0
         self._wait()
         return True
 
@@ -127,7 +133,14 @@ class Elections:
         self._stock.forget_leader()
         self._reads.abandon(None)
         self._wait()
-        return self._ask_for_pre_votes() if self._membership.counts_self else []
+        return self._ask_for_pre_votes() if self._may_stand() else []
+
+    def _may_stand(self) -> bool:
+        """A voter may; and a learner, without a vote of its own, if it keeps others from winning (Raft thesis 4.2.2).
+
+        They take it for a voter by an entry that was never committed, and only its newer log can replace that entry.
+        """
+        return self._membership.counts_self or (self._refusals >= REFUSALS_MIN and self._membership.is_learner)
 
     def _ask_for_pre_votes(self) -> Outgoing:
         """S16: a node that merely lost touch must not depose a leader that others hear."""
@@ -139,6 +152,7 @@ class Elections:
     def answer_pre_vote(self, message: PreVote) -> PreVoteReply:
         term, journal = self._stock.term, self._log.journal
         is_up_to_date = (message.last_log_term, message.last_log_index) >= (journal.last_term, journal.last_index)
+        self._refusals += not is_up_to_date
         granted = message.term > term and is_up_to_date and not self._has_leader()
         return PreVoteReply(message.term if granted else term, granted)
 
@@ -164,7 +178,7 @@ class Elections:
         """Ask for votes, now or not at all: a node that cannot reach a majority would only raise the term."""
         self._pre_vote, self._votes = None, set()
         requests: Outgoing = []
-        if self._stock.hasQuorum and self._membership.counts_self:
+        if self._stock.hasQuorum and self._may_stand():
             self._wait()
             self._unless_full(lambda: requests.extend(self._stock.stand()))
         return requests

@@ -104,6 +104,8 @@ class MemberChanges:
     def _next(self) -> Members | None:
         """The configuration to propose now; None if nothing needs to change. At most one member differs."""
         members, met = self._membership.members, self._membership.in_touch()
+        if self._stock.leader is not None and self._membership.is_learner:
+            return with_voter(members, self._stock.leader)  # It was elected, so it has everything.
         changed = as_met(members, met)
         if changed is not None:
             # A change that could not be committed would also lock out a lost disk that comes back.

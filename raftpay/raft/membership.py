@@ -126,12 +126,18 @@ class Membership:
 
     @property
     def counts_self(self) -> bool:
-        """Whether this node is a voter with the incarnation that counts. Only such a node may stand for election.
+        """Whether this node is a voter with the incarnation that counts.
 
-        A node never receives the entry that removes it, because the leader stops sending. So the thesis' case of a
-        leader outside its own configuration (4.2.2) does not occur; a leader is removed only after handing over.
+        A node never receives the entry that removes it, because the leader stops sending. A leader is removed only
+        after handing over.
         """
         return self._counts_self
+
+    @property
+    def is_learner(self) -> bool:
+        """Whether this node is a member with its present incarnation, and no voter."""
+        own = self.members.get(self._name)
+        return own is not None and not own.is_voter and own.incarnation == self._log.hard_state.incarnation
 
     def counts(self, peer: str) -> bool:
         """Whether this peer is a voter with the incarnation that counts."""

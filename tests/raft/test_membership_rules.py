@@ -359,3 +359,33 @@ def test_s20_new_commands_wait_until_the_last_member_knows_them(lab: Lab) -> Non
 
     assert seen == [1, 1, 2]
     assert voters(lab, "n1") == ["n1", "n2", "n3"]
+
+
+def test_a_learner_leads_if_its_newer_log_keeps_every_voter_from_winning(lab: Lab) -> None:
+    """Seed 110020652. Only n1 takes n4 for a voter, and needs its vote; n2 has less than n1; n3 is dead."""
+    lab.elect("n1")
+    lab.propose(b"before")
+    add(lab, "n4")
+    lab.settle()
+    lab.join("n4")
+    while "n4" not in voters(lab, "n1"):
+        for follower in ("n2", "n3", "n4"):
+            lab.settle_pair("n1", follower)
+        lab.tick("n1")
+        lab.sync("n1")
+    lab.isolate("n1")
+    lab.clock.now_s += 1.0
+    lab.tick("n3")
+    while lab.leader() != "n3":
+        assert lab.deliver("n3", "n2") or lab.deliver("n2", "n3")
+    lab.settle_pair("n3", "n4")
+    lab.kill("n3")
+    lab.connect_all()
+
+    lab.run_s(10.0)
+    lab.propose(b"after")
+    lab.run_s(1.0)
+
+    assert lab.leader() == "n4"
+    assert lab.acknowledged == [b"before", b"after"]
+    assert voters(lab, "n2") == ["n1", "n2", "n3", "n4"]
