@@ -118,6 +118,8 @@ class _Connection(asyncio.Protocol):
         # No isinstance: uvloop's transports do not inherit from asyncio's.
         self.transport = cast(asyncio.Transport, transport)
         self._send_buffer = SendBuffer(transport)
+        if self.is_closed:
+            self.transport.abort()
 
     def data_received(self, data: bytes) -> None:
         is_long = False
@@ -244,6 +246,9 @@ class _Dialler:
                 self._note_refusal(str(error))
             connection.close()
             return False
+        except asyncio.CancelledError:
+            connection.close()
+            raise
         finally:
             self._waiting = None
         if reply.refusal:

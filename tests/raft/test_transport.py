@@ -462,3 +462,19 @@ def test_a_host_that_has_moved_is_found_under_its_name(monkeypatch: pytest.Monke
                 await one.transport.stop()
 
     asyncio.run(run())
+
+
+def test_a_connection_whose_hello_is_unanswered_ends_when_its_peer_is_no_longer_wanted() -> None:
+    async def test(peers: list[Peer]) -> None:
+        callers: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+        host, _, port = peers[0].options.peers["n2"].rpartition(":")
+        async with await asyncio.start_server(lambda *caller: callers.put_nowait(caller), host, int(port)):
+            reader, writer = await callers.get()
+            await receive(reader)
+
+            peers[0].transport.set_peers({})
+
+            assert await reader.read() == b""
+            writer.close()
+
+    with_peers(test, started=1)
