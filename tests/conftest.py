@@ -36,3 +36,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     finally:
         # How nodes stop is a test of its own.
         running.kill_all()
+
+
+@pytest.fixture
+def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A retry that is under way when the deadline passes turns "it did not happen" into "unknown", and rightly so."""
+    for name in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "FOLLOW_PAUSE_S"):
+        monkeypatch.setattr(f"raftpay.client.routing.{name}", 3600.0)

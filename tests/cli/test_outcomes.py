@@ -36,6 +36,7 @@ def transfer(node: ScriptedNode, *words: str, amount: tuple[str, ...] = ("12.34"
     ],
     ids=lambda value: value.name.lower(),
 )
+@pytest.mark.usefixtures("no_retries")
 def test_each_way_of_failing_has_its_code_and_one_message(fate: Fate, code: ExitCode) -> None:
     with ScriptedNode(lambda _: fate) as node:
         failed = transfer(node)

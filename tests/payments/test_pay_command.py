@@ -15,6 +15,7 @@ import pytest
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts
 from raftpay_cli.root import run
 from tests.payments.scripted_node import WAIT_S, Fate, ScriptedNode
+from tests.payments.thread_worker import workers_on_threads
 
 HEADER = "id,debit_account,credit_account,amount,currency\n"
 LINES = 40
@@ -128,12 +129,13 @@ def test_a_file_that_is_no_report_is_never_overwritten(tmp_path: Path, capsys: p
 
 
 @pytest.mark.parametrize(("fate", "code"), [(Fate.UNAVAILABLE, 4), (Fate.UNKNOWN, 5)])
+@pytest.mark.usefixtures("no_retries")
 def test_without_a_majority_the_exit_code_tells_whether_it_may_have_happened(
     fate: Fate, code: int, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = payments(tmp_path)
     monkeypatch.setattr(sys, "argv", ["raftpay", "pay", "my payments.csv"])
-    with opened(ScriptedNode(lambda _: fate)) as node:
+    with workers_on_threads(), opened(ScriptedNode(lambda _: fate)) as node:
         found = run(["--address", node.address, "pay", str(path), "--patience", "0.4"])
 
     said = capsys.readouterr().err
