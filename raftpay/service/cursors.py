@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from raftpay.ledger import Page
 from raftpay.operations import OfAccount, OfAccounts, OfTransfers, Request
 
+BEGIN_AGAIN = "Begin with the first page, and compare what you have with it"
 _LINEAGE_END = "."
 
 
@@ -17,8 +18,8 @@ def read_cursor(asked: Request, lineage: int) -> Request:
     found, _, cursor = asked.query.cursor.rpartition(_LINEAGE_END)
     if found != _named(lineage):
         raise ValueError(
-            f"cursor: {asked.query.cursor!r} is from before the books were restored, and rows may be missing since. "
-            "Begin with the first page, and compare what you have with it"
+            f"cursor: {asked.query.cursor!r} is from before the books were restored, or the books of this node "
+            f"are, and rows may be missing since. {BEGIN_AGAIN}"
         )
     return replace(asked, query=replace(asked.query, cursor=cursor))
 

@@ -7,8 +7,9 @@ history.py checks that every answer matches the books and is new enough. Here a 
 import random
 from typing import Final
 
-from raftpay.client import AsyncClient, Read
+from raftpay.client import AsyncClient, Read, Rejected
 from raftpay.ledger.records import AccountQuery, AccountsQuery, TransferQuery
+from raftpay.service.cursors import BEGIN_AGAIN
 from raftpay.sim.clients import Ask
 from raftpay.sim.told import Told
 
@@ -68,8 +69,15 @@ class Questions:
 async def _pages(client: AsyncClient, query: AccountQuery, read: Read) -> None:
     """Two pages, the second by the cursor of the first."""
     page = await client.account_transfers(query, read=read)
-    if page.cursor:
+    if not page.cursor:
+        return
+    try:
         await client.account_transfers(
             AccountQuery(query.account_id, limit=query.limit, newest_first=query.newest_first, cursor=page.cursor),
             read=read,
         )
+    except Rejected as error:
+        # A standby has taken over with a loss, and only one of the two pages was asked of its books.
+        if BEGIN_AGAIN not in str(error):
+            raise
+        await _pages(client, query, read)
