@@ -2,6 +2,8 @@
 
 import pytest
 
+from raftpay.errors import WrongBooksError
+from raftpay.storage.distrust import distrust_if_wrong
 from raftpay.storage.hard_state import HardStateFile as HardState
 from raftpay.storage.journal import Journal
 from raftpay.storage.sim_disk import PowerLossError, SimDisk
@@ -120,3 +122,13 @@ def test_a_term_read_from_the_disk_outlives_a_power_loss() -> None:
         lost.append(HardState.open(disk, cluster_id="lab").term < found)
 
     assert not any(lost)
+
+
+def test_wrong_books_that_cannot_be_marked_are_reported(caplog: pytest.LogCaptureFixture) -> None:
+    """Seed 110022491: the disk was full, and had no reserve."""
+    disk = SimDisk()
+    disk.capacity_bytes = 0
+
+    distrust_if_wrong(disk, WrongBooksError("they differ"))
+
+    assert "raftpay node rebuild" in caplog.text
