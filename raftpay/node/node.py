@@ -26,7 +26,7 @@ from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
 from raftpay.wire.tls import NodeTls
 
-# Imported only where they are configured: their libraries take a tenth of a start, and 15 MB.
+# Imported only where they are configured: their libraries take time and memory.
 if TYPE_CHECKING:
     from raftpay.recovery.following import Following
     from raftpay.recovery.shipping import Shipping

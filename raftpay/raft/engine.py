@@ -140,7 +140,7 @@ class Engine:
     def is_behind(self) -> bool:
         """Whether committed entries should be applied now.
 
-        A follower leaves a few to the next tick, unless a read waits for them: together they take half of the time.
+        A follower leaves a few to the next tick, unless a read waits for them: together they take less time.
         """
         stock = self.stock
         return stock.applied_index < stock.commit_index and (

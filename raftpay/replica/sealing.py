@@ -21,7 +21,7 @@ _RETRY_S: Final = 5.0
 # From so many unsealed segments on, blocks of the ledger keep a distance in time, which grows with each segment more.
 _UNSEALED_MAX: Final = 1.4
 _DISTANCE_S_PER_SEGMENT: Final = 0.25
-# So payments go on even if sealing hangs, and up to 27,000 a second are never slowed down.
+# So payments go on even if sealing hangs, and an even 27,000 a second are not slowed down.
 _DISTANCE_S_MAX: Final = 0.15
 
 
