@@ -7,7 +7,7 @@ import asyncio
 from collections.abc import Callable
 
 from raftpay.client.connection import Connections, Ending, OnEnding, TokenRefusedError
-from raftpay.client.routing import Decision, Effort, GiveUp, Retry
+from raftpay.client.routing import Decision, Effort, GiveUp, Retry, Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
 # Params are built for each attempt: a shared request drops events whose callers gave up.
@@ -50,23 +50,31 @@ async def carry(
 
 
 async def _rest(effort: Effort, retry: Retry) -> None:
+    if not retry.seeks_leader:
+        await asyncio.sleep(retry.pause_s)
+        return
+    while not await _is_found_within(effort.router, retry.pause_s) and effort.rests_on():
+        continue
+    effort.go_on()
+
+
+async def _is_found_within(router: Router, seconds: float) -> bool:
+    """Wait for so long, or until a leader has answered another effort."""
     loop = asyncio.get_running_loop()
-    is_over: asyncio.Future[None] = loop.create_future()
+    over: asyncio.Future[None] = loop.create_future()
 
-    def go_on() -> None:
-        if not is_over.done():
-            is_over.set_result(None)
+    def end() -> None:
+        if not over.done():
+            over.set_result(None)
 
-    timer = loop.call_later(retry.pause_s, go_on)
-    if retry.seeks_leader:
-        effort.router.on_found[go_on] = None
+    timer = loop.call_later(seconds, end)
+    router.on_found[end] = None
     try:
-        await is_over
+        await over
+        return end not in router.on_found
     finally:
         timer.cancel()
-        effort.router.on_found.pop(go_on, None)
-    if retry.seeks_leader:
-        effort.go_on()
+        router.on_found.pop(end, None)
 
 
 def judge(effort: Effort, ending: Ending) -> RpcResponse | Decision:

@@ -13,9 +13,10 @@ One Effort is one request over all its attempts; attempts.py carries out its dec
 
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from enum import Enum
 from typing import Final
+
+from msgspec import Struct
 
 from raftpay.client.arguments import parse_address
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
@@ -30,8 +31,13 @@ GO_ON: Final = "Find out which payments are missing, then go on with a new clien
 # A new leader is elected within some 300 ms: the search must not add much to that.
 SEARCH_PAUSE_S: Final = 0.01
 SEARCH_PAUSE_S_MAX: Final = 0.1
-# Followers start their own search after this time, in case the first one fails for reasons of its own.
+# After so many pauses it is an outage rather than an election, and they grow further.
+ELECTION_PAUSES: Final = 10
+OUTAGE_PAUSE_S_MAX: Final = 0.3
+# Followers search by themselves after this time, unless the first effort pauses: a silent node may hold it up.
 FOLLOW_PAUSE_S: Final = 0.2
+# They do after so many pauses anyway, in case it fails for reasons of its own.
+FOLLOW_PAUSES_MAX: Final = 8
 # For a node that is overloaded.
 BUSY_PAUSE_S: Final = 0.05
 BUSY_PAUSE_S_MAX: Final = 1.0
@@ -58,16 +64,14 @@ _MEANINGS: Final[dict[str, tuple[bool, _Then]]] = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Retry:
+class Retry(Struct, frozen=True):
     """Try the effort's address again after pause_s seconds, or once the leader is found if that is being looked for."""
 
     pause_s: float
     seeks_leader: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class GiveUp:
+class GiveUp(Struct, frozen=True):
     error: ClientError
 
 
@@ -92,10 +96,10 @@ class Router:
         # Called once, when it is found.
         self.on_found: dict[Callable[[], None], None] = {}
 
-    def is_first_to_seek(self, effort: "Effort") -> bool:
-        """Count the effort among those looking for the leader."""
+    def first_seeker(self, effort: "Effort") -> "Effort":
+        """Count the effort among those looking for the leader, and return the first of them."""
         self._seekers.setdefault(effort)
-        return next(iter(self._seekers)) is effort
+        return next(iter(self._seekers))
 
     def stop_seeking(self, effort: "Effort") -> None:
         self._seekers.pop(effort, None)
@@ -181,6 +185,8 @@ class Effort:
         self._tried: set[str] = set()
         self._attempts = 0
         self._pauses = 0
+        # Every node has said that it does not lead, or was unreachable, and the next round has not begun.
+        self._is_between_rounds = False
         # The last problem, for the error that ends the effort.
         self._problem = ""
 
@@ -278,13 +284,24 @@ class Effort:
             return Retry(0.0)
         self._tried.clear()
         self.address = self._any_address()
-        pause_s = self._pause(SEARCH_PAUSE_S, SEARCH_PAUSE_S_MAX)
-        if self._wants_leader and not self.router.is_first_to_seek(self):
+        self._is_between_rounds = True
+        longest_s = SEARCH_PAUSE_S_MAX if self._pauses < ELECTION_PAUSES else OUTAGE_PAUSE_S_MAX
+        pause_s = self._pause(SEARCH_PAUSE_S, longest_s)
+        if self._wants_leader and self.router.first_seeker(self) is not self:
             pause_s = FOLLOW_PAUSE_S * self.router.dice.uniform(0.5, 1.0)
         return Retry(pause_s, seeks_leader=self._wants_leader)
 
+    def rests_on(self) -> bool:
+        """A pause of the search is over. Returns whether to add another, because the first effort does the asking."""
+        first = self.router.first_seeker(self)
+        if first is self or not first._is_between_rounds or self._pauses % FOLLOW_PAUSES_MAX == 0:
+            return False
+        self._pauses += 1
+        return True
+
     def go_on(self) -> None:
         """The pause is over: start with the leader if it has been found meanwhile."""
+        self._is_between_rounds = False
         self.address = self.router.leader or self.address
 
     def end(self) -> None:

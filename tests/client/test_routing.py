@@ -1,0 +1,61 @@
+"""The search for a leader, decision by decision."""
+
+from random import Random
+
+from raftpay.client import routing
+from raftpay.client.routing import Effort, Retry, Router
+from raftpay.operations import Kind
+
+
+def round_in_vain(effort: Effort) -> float:
+    """Returns the pause after it."""
+    effort.go_on()
+    retry = effort.unreachable("refused")
+    assert isinstance(retry, Retry)
+    return retry.pause_s
+
+
+def two_seekers() -> list[Effort]:
+    router = Router(["127.0.0.1:7201"], Random(1))
+    efforts = [Effort("create_transfers", Kind.ONCE, router, wants_leader=True) for _ in range(2)]
+    for effort in efforts:
+        round_in_vain(effort)
+    return efforts
+
+
+def test_others_leave_the_search_to_the_first_but_not_for_ever() -> None:
+    first, other = two_seekers()
+
+    rests = [other.rests_on() for _ in range(routing.FOLLOW_PAUSES_MAX)]
+
+    assert rests == [True] * (routing.FOLLOW_PAUSES_MAX - 1) + [False]
+    assert not first.rests_on()
+
+
+def test_others_search_while_a_silent_node_holds_up_the_first() -> None:
+    first, other = two_seekers()
+
+    first.go_on()
+    first.sent()
+
+    assert not other.rests_on()
+
+
+def test_the_next_one_searches_when_the_first_has_given_up() -> None:
+    first, other = two_seekers()
+
+    first.end()
+
+    assert not other.rests_on()
+
+
+def test_pauses_are_short_for_as_long_as_an_election_takes_and_longer_in_an_outage() -> None:
+    first, _ = two_seekers()
+    searched_s = 0.0
+
+    while searched_s < 0.4:
+        searched_s += (pause_s := round_in_vain(first))
+        assert pause_s <= 0.1
+    later = [round_in_vain(first) for _ in range(100)][10:]
+
+    assert 0.1 < min(later) < max(later) <= 0.3
