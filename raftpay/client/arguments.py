@@ -103,7 +103,13 @@ class EventBatch(Struct, frozen=True, gc=False):
 
 def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[EventBatch]:
     """Check and encode the events of one call, in order and in as few batches as the limits allow."""
-    events = listed(events, kind.name, kind.struct)
+    if type(events) is not list:
+        events = listed(events, kind.name, kind.struct)
+    if len(events) == 1 and type(events[0]) is kind.struct:
+        # Most calls, and those in which every step counts.
+        encoded, is_tied = _encode_checked(kind, events, 0)
+        if len(encoded) <= EVENTS_BYTES_MAX:
+            return [EventBatch(encoded[1:], 1, is_tied)]
     if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
         raise Rejected(f"{kind.name}[{index}]: found {type(events[index]).__name__}, expected {kind.struct.__name__}")

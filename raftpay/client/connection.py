@@ -205,11 +205,8 @@ class Connections:
 
     def ready(self, address: str) -> Connection | None:
         """The connection to this address if it can be used at once."""
-        return None if self._lineage is None else self._ready(address)
-
-    def _ready(self, address: str) -> Connection | None:
         connection = self._open.get(address)
-        return connection if connection is not None and connection.is_open else None
+        return connection if connection is not None and connection.is_open and self._lineage is not None else None
 
     async def connect(self, address: str) -> Connection:
         """Return an open connection to this address. Raises OSError if none can be opened."""
@@ -235,8 +232,8 @@ class Connections:
         try:
             tls = None if self._secure is None else self._secure()
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                connection = self._ready(address)
-                if connection is None:
+                connection = self._open.get(address)
+                if connection is None or not connection.is_open:
                     connection = await dial(lambda: Connection(address, self._patience), address, tls=tls)
                     if tls is not None and tls.token:
                         await connection.log_in(tls.token)

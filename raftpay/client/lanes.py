@@ -55,34 +55,36 @@ class Call(Struct, eq=False):
             self.done.set_exception(error)
 
 
-class SharedRequest:
-    """Calls that travel together, and the effort that carries them."""
+class SharedRequest(Struct, eq=False):
+    """Calls that travel together, and the effort that carries them.
 
-    __slots__ = ("_ids", "calls", "effort", "event_count", "task", "waiting_count")
+    calls: all of them until the next attempt, which drops those that gave up. The reply matches what was sent last.
+    waiting_count: calls whose callers are still waiting.
+    task: set once it takes more than one attempt on an open connection.
+    """
 
-    def __init__(self, calls: list[Call], effort: Effort) -> None:
-        # All of them until the next attempt, which drops those that gave up. The reply matches what was sent last.
-        self.calls = calls
-        self.event_count = 0
-        # Calls whose callers are still waiting.
-        self.waiting_count = len(calls)
-        self.effort = effort
-        self._ids: frozenset[str] | None = None
-        # Set once it takes more than one attempt on an open connection.
-        self.task: asyncio.Task[None] | None = None
+    calls: list[Call]
+    effort: Effort
+    waiting_count: int
+    event_count: int = 0
+    task: asyncio.Task[None] | None = None
+    _ids: frozenset[str] | None = None
 
     def params(self) -> Sequence[object]:
         """For the next attempt. Raises ClientError, which nobody is told, if all callers have given up."""
-        calls = self.waited_for()
-        if len(calls) < len(self.calls) and self.effort.may_have_happened:
-            self.ids()  # Kept, with those of the calls that are dropped.
-        if not calls:
-            raise self.effort.closed()
-        self.calls, self.event_count, bodies = calls, 0, []
-        for call in calls:
-            self.event_count += call.batch.count
-            bodies.append(call.batch.body)
-        return (join_events(bodies, self.event_count),)
+        event_count, bodies = 0, []
+        for call in self.calls:
+            if not call.done.done():
+                event_count += call.batch.count
+                bodies.append(call.batch.body)
+        if len(bodies) < len(self.calls):
+            if self.effort.may_have_happened:
+                self.ids()  # Kept, with those of the calls that are dropped.
+            if not bodies:
+                raise self.effort.closed()
+            self.calls = self.waited_for()
+        self.event_count = event_count
+        return (join_events(bodies, event_count),)
 
     def waited_for(self) -> list[Call]:
         return [call for call in self.calls if not call.done.done()]
@@ -159,9 +161,13 @@ class Lane:
         self._calls[call] = None
         if call.ends_s < self._timer_due_s:
             self._set_timer(call.ends_s)
-        self._queue.append(call)
         self._waiting_events += batch.count
-        self._flush_soon()
+        if self._is_lone_caller and not self._in_flight and not self._queue:
+            self._start([call])
+        else:
+            self._queue.append(call)
+            if not self._is_flush_due:
+                self._flush_soon()
         try:
             return await call.done
         except BaseException:
@@ -189,11 +195,7 @@ class Lane:
 
     def _flush_soon(self) -> None:
         """Send after everything that is ready to run has run, so that tasks that woke together share a request."""
-        if self._is_flush_due or not self._queue or len(self._in_flight) >= REQUESTS_IN_FLIGHT_MAX:
-            return
-        if self._is_lone_caller and not self._in_flight:
-            self._flush()
-        else:
+        if len(self._in_flight) < REQUESTS_IN_FLIGHT_MAX:
             self._is_flush_due = True
             self._loop.call_soon(self._flush)
 
@@ -206,7 +208,7 @@ class Lane:
             self._start(calls)
 
     def _start(self, calls: list[Call]) -> None:
-        shared = SharedRequest(calls, Effort(self._method, Kind.ONCE, self._router, wants_leader=True))
+        shared = SharedRequest(calls, Effort(self._method, Kind.ONCE, self._router, wants_leader=True), len(calls))
         self._in_flight.add(shared)
         for call in calls:
             self._waiting_events -= call.batch.count
@@ -274,7 +276,8 @@ class Lane:
     def _end(self, shared: SharedRequest) -> None:
         self._in_flight.discard(shared)
         self._is_lone_caller = len(shared.calls) == 1 and not self._queue
-        self._flush_soon()
+        if self._queue and not self._is_flush_due:
+            self._flush_soon()
 
     def _set_timer(self, due_s: float) -> None:
         if self._timer is not None:

@@ -135,10 +135,11 @@ class _Connection(asyncio.Protocol):
         if (part_bytes := self._decoder.part_bytes) or self._is_part_known:
             self._is_part_known = part_bytes > 0
             self._front.patience.received(self, part_bytes, is_new=bool(messages), now_s=self._loop.time())
-        if self._backlog:
-            self._backlog.extend(messages)
-        else:
-            self._handle(messages)
+        for message in messages:
+            if self._backlog or not self._has_room():
+                self._backlog.append(message)
+            else:
+                self._begin(message)
         if len(data) >= BULK_BYTES and not self._is_closing:
             self._is_resting = True
             self._front.rest(self)
@@ -180,13 +181,6 @@ class _Connection(asyncio.Protocol):
             and self._responses_bytes < WRITE_BUFFER_BYTES_MAX
             and not self._is_write_paused
         )
-
-    def _handle(self, messages: list[RpcMessage]) -> None:
-        for position, message in enumerate(messages):
-            if not self._has_room():
-                self._backlog.extend(messages[position:])
-                return
-            self._begin(message)
 
     def _work_off(self) -> None:
         """Start requests that were waiting for room, then continue reading if there is still some."""

@@ -4,6 +4,7 @@ A batch of events is never turned into objects and back: its bytes are checked o
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -67,16 +68,16 @@ def begin_request(begin: Begin, call: RpcCall, request: RpcRequest) -> None:
     operation = OPERATIONS.get(request.method)
     if operation is None:
         call.refuse(METHOD_NOT_FOUND, f"there is no method {request.method!r}; there are {', '.join(OPERATIONS)}")
+    elif operation is Operations.create_transfers:
+        begin(call, operation, partial(_read_events, request.params, check_create_transfers))
+    elif operation is Operations.create_accounts:
+        begin(call, operation, partial(_read_events, request.params, check_create_accounts))
     else:
-        begin(call, operation, lambda: _read(operation, request.params))
+        begin(call, operation, partial(_read, operation, request.params))
 
 
 def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
     """Decode the parameters. Raises ProtocolError naming the invalid one."""
-    if operation is Operations.create_transfers:
-        return _read_events(params, check_create_transfers)
-    if operation is Operations.create_accounts:
-        return _read_events(params, check_create_accounts)
     try:
         return operation.request_decoder.decode(params)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError

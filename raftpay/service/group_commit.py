@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -26,6 +27,8 @@ from raftpay.service.requests import CheckedRequest, build_command
 from raftpay.service.write_queue import QueuedWrite, WriteQueue
 
 logger = logging.getLogger("raftpay.node")
+
+_event_count_of: Final = attrgetter("request.event_count")
 
 # One more command may be in flight for each such period in a round trip.
 ROUND_TRIP_STEP_US: Final = 10_000
@@ -139,8 +142,7 @@ class GroupCommit:
         self._queue.add(self._timed(call, request, is_single=is_single))
         # Not at once: everything else that arrives in this turn of the event loop belongs to the same command.
         if not self._is_pump_due and self._has_room():
-            self._is_pump_due = True
-            self._loop.call_soon(self._pump)
+            self._pump_soon()
 
     def turn(self, call: Call, act: CheckedRequest, after: Epoch) -> None:
         """Log an operator's act with which another epoch begins, in a command of its own.
@@ -176,6 +178,10 @@ class GroupCommit:
         self._rest_timer = None
         self._pump()
 
+    def _pump_soon(self) -> None:
+        self._is_pump_due = True
+        self._loop.call_soon(self._pump)
+
     def _pump(self) -> None:
         self._is_pump_due = False
         while self._queue.event_count and self._has_room():
@@ -198,9 +204,7 @@ class GroupCommit:
         try:
             # Later than every time in the log: the ledger has applied everything of earlier terms (is_ready), and later
             # times were given here.
-            time = self._time.take(
-                sum(write.request.event_count for write in batch), is_still=after == self._machine.epoch
-            )
+            time = self._time.take(sum(map(_event_count_of, batch)), is_still=after == self._machine.epoch)
             command = self._command(time, batch)
             if after is not None:
                 command = encode_turn(Turn(self._machine.epoch, after, command))
@@ -245,7 +249,11 @@ class GroupCommit:
         else:
             assert isinstance(error, Exception), "raft answers with one of its own errors"
             self._refuse(batch, error)
-        self._pump()
+        if len(batch) > 1:
+            # Requests have arrived while so many were answered: read them first.
+            self._pump_soon()
+        else:
+            self._pump()
 
     def _spread(self, batch: list[QueuedWrite], results: object) -> None:
         """Give each call the results of its own request."""

@@ -5,10 +5,14 @@ Created by `Journal.begin_sync`; nothing here touches the journal's own state.
 
 import threading
 from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final
 
 from raftpay.errors import StorageError
 from raftpay.storage.disk import Disk
 from raftpay.storage.segment import JournalSegment
+
+_is_linked: Final = attrgetter("is_linked")
 
 
 class SyncGate:
@@ -39,7 +43,7 @@ class SyncJob:
         self._gate = gate
         self.index = index
         self.segments = segments
-        self.is_linking = any(not segment.is_linked for segment in segments)
+        self.is_linking = not all(map(_is_linked, segments))
         self.is_done = False
 
     def run(self) -> None:

@@ -109,14 +109,19 @@ class RpcDecoder:
             self._batch = None
             message = _decode_message(whole_batch[0])
             return [message, *self.feed(whole_batch[1])] if whole_batch[1] else [message]
-        if not self._buffer:
-            whole = self._try_whole(data)
-            if whole is not None:
-                return [whole]
-            length = batch_length(data)
+        if not self._buffer and 0 < len(data) <= self.message_bytes_max and data[0] == _MESSAGE_START:
+            # Exactly one message is the common case, at a third of the cost of finding boundaries first.
+            try:
+                return [_MESSAGE_DECODER.decode(data)]
+            except (ValueError, RecursionError):
+                # A part, several, or garbage.
+                length = batch_length(data)
             if length is not None and len(data) < length <= self.message_bytes_max:
                 self._batch = Batch(data, length)
                 return []
+        return self._split(data)
+
+    def _split(self, data: bytes) -> list[RpcMessage]:
         self._buffer += data
         self._borders.feed(data)
         self._buffer_size_peak = max(self._buffer_size_peak, len(self._buffer))
@@ -135,18 +140,6 @@ class RpcDecoder:
             self._borders = msgpack.Unpacker(read_size=4096, max_buffer_size=0)
             self._buffer_start = self._buffer_size_peak = 0
         return messages
-
-    def _try_whole(self, data: bytes) -> RpcMessage | None:
-        """Decode data if it is exactly one message, the common case: a third of the cost of finding boundaries
-        first.
-        """
-        if len(data) > self.message_bytes_max or data[:1] != b"\x94":
-            return None
-        try:
-            return _MESSAGE_DECODER.decode(data)
-        except (ValueError, RecursionError):
-            # A part, several, or garbage: the boundary finder tells which.
-            return None
 
     def _find_end(self, start: int) -> int | None:
         """The position after the message that begins at start, or None while it is incomplete."""
