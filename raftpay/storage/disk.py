@@ -28,7 +28,8 @@ SECTOR_BYTES = 512
 PAGE_BYTES = 4096
 # Zeros are written and synced in slices, so that the journal's own fdatasync never waits for much more than one.
 ZERO_SLICE_BYTES = 1 << 20
-_ZEROS = bytes(ZERO_SLICE_BYTES)
+# The kernel may cache what one write brings as one large page, which each later fsync then goes through.
+_ZEROS = bytes(128 * 1024)
 # Read errors: the medium failed, or a filesystem with checksums found a wrong one.
 _UNREADABLE = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)
 
@@ -99,7 +100,8 @@ class Disk(Protocol):
 
     def free_bytes(self) -> int: ...
 
-    def prepare(self, name: str, size: int) -> Preparation: ...
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preparation:
+        """is_filled: the zeros are written, too, which makes later fsyncs of small writes quicker."""
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
         """Close and remove files that are no longer needed, in another thread; not fsynced.
@@ -294,8 +296,8 @@ class RealDisk:
             raise storage_error(error, f"asking for the free room of {self.root}") from error
         return status.f_bavail * status.f_frsize
 
-    def prepare(self, name: str, size: int) -> "RealPreparation":
-        return RealPreparation(self, name, size)
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "RealPreparation":
+        return RealPreparation(self, name, size, is_filled=is_filled)
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
         # Freeing 64 MiB takes the filesystem some 10 ms, at the last close.
@@ -321,10 +323,11 @@ class RealPreparation:
     usable at any time after its allocation, so `take` interrupts the filling and waits for one slice at most.
     """
 
-    def __init__(self, disk: RealDisk, name: str, size: int) -> None:
+    def __init__(self, disk: RealDisk, name: str, size: int, *, is_filled: bool) -> None:
         self._disk = disk
         self._name = name
         self._size = size
+        self._filled_bytes = size if is_filled else 0
         self._file: RealFile | None = None
         self._error: StorageError | None = None
         self._is_linked = False
@@ -336,10 +339,11 @@ class RealPreparation:
         try:
             file = self._file = self._disk.create(self._name)
             file.preallocate(self._size)
-            for offset in range(0, self._size, ZERO_SLICE_BYTES):
+            for offset in range(0, self._filled_bytes, ZERO_SLICE_BYTES):
                 if self._is_wanted.is_set():
                     return
-                file.pwrite(_ZEROS[: self._size - offset], offset)
+                for start in range(offset, min(offset + ZERO_SLICE_BYTES, self._size), len(_ZEROS)):
+                    file.pwrite(_ZEROS[: self._size - start], start)
                 file.fdatasync()
             self._disk.fsync_folder(os.path.dirname(self._name))
             self._is_linked = True

@@ -512,10 +512,10 @@ class Journal:
         self._prepare_at += max(1, self._active.size // 16)
         if self._preparation is not None:
             return
-        size = self._next_size()
+        name, size = segment_name(self._active.number + 1), self._next_size()
         with suppress(StorageError):
             if self._reserve.try_restore() and self._disk.free_bytes() >= size:
-                self._preparation = self._disk.prepare(segment_name(self._active.number + 1), size)
+                self._preparation = self._disk.prepare(name, size, is_filled=self._active.has_short_entries)
 
     def _roll_over(self, index: int, needed_bytes: int) -> JournalSegment:
         """Make the next segment the active one. Raises DiskFullError; nothing has changed then."""

@@ -135,7 +135,7 @@ class OverlayDisk:
     def free_bytes(self) -> int:
         return self._real.free_bytes()
 
-    def prepare(self, name: str, size: int) -> "_Prepared":
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "_Prepared":
         file = self.create(name)
         file.preallocate(size)
         return _Prepared(self, file)

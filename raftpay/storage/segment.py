@@ -17,6 +17,7 @@ from raftpay.storage.records import (
 )
 
 _ZEROS = bytes(ZERO_SLICE_BYTES)
+_SHORT_BYTES = 64 * 1024
 # The first segment after a reset, until the marks refer to it; opening then gives it its name.
 RESET_NAME = "journal/reset.tmp"
 
@@ -78,6 +79,11 @@ class JournalSegment:
     @property
     def last_term(self) -> int:
         return self.terms[-1] if self.terms else self.previous_term
+
+    @property
+    def has_short_entries(self) -> bool:
+        """Whether they are so short that writing zeros before them saves more time than it takes."""
+        return self.end < _SHORT_BYTES * len(self.offsets)
 
     def offset_of(self, index: int) -> int:
         """Where the record of index starts, or will start if it is the next one."""

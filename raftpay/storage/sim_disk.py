@@ -316,7 +316,7 @@ class SimDisk:
     def free_bytes(self) -> int:
         return max(0, self.capacity_bytes - sum(inode.size for inode in self._names.values()))
 
-    def prepare(self, name: str, size: int) -> "SimPreparation":
+    def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "SimPreparation":
         return SimPreparation(self, name, size)
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:

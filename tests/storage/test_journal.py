@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftpay.errors import DiskFullError, StorageError
-from raftpay.storage.disk import Disk, RealDisk
+from raftpay.storage.disk import Disk, RealDisk, RealFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from raftpay.storage.segment import segment_name
 from raftpay.storage.sim_disk import SimDisk
@@ -426,3 +426,20 @@ def test_how_far_the_log_was_committed_is_known_after_a_restart(disk: Disk) -> N
     last = Journal.open(disk, TINY)
     assert last.committed_index == 2
     last.close()
+
+
+@pytest.mark.parametrize(("size", "written_mib"), [(MIB // 64, 7), (MIB // 4, 3)])
+def test_the_next_segment_is_filled_with_zeros_only_if_entries_are_short(
+    tmp_path: Path, size: int, written_mib: int
+) -> None:
+    journal = Journal.open(RealDisk(tmp_path), JournalOptions(segment_bytes=4 * MIB, reserve_bytes=0))
+    threads, before = set(threading.enumerate()), RealFile.written_bytes
+
+    for index in range(1, 3 * MIB // size + 1):
+        journal.append(index, 1, bytes(size))
+    for thread in set(threading.enumerate()) - threads:
+        thread.join()
+
+    assert round((RealFile.written_bytes - before) / MIB) == written_mib
+    assert (tmp_path / segment_name(2)).stat().st_size == 4 * MIB
+    journal.close()
