@@ -5,10 +5,10 @@ a transfer costs next to nothing. The sums have no upper bound. `recount` comput
 check that the two agree.
 """
 
-from itertools import repeat
-from operator import add
+from array import array
 from typing import Final
 
+from raftpay import native
 from raftpay.ledger.accounts import Accounts
 from raftpay.ledger.movements import Movements
 from raftpay.ledger.records import CurrencyTotals
@@ -66,21 +66,32 @@ class Totals:
                 pendings[currencies[debit]] += pending
                 posteds[currencies[debit]] += posted
         elif len(posteds) == 1:
-            posteds = dict.fromkeys(posteds, sum(block.amounts))
+            posteds = dict.fromkeys(posteds, _sum_of(block.amounts))
         else:
             for currency, amount in zip(map(currencies.__getitem__, block.debits), block.amounts, strict=True):
                 posteds[currency] += amount
         return {currency: (pending, posteds[currency]) for currency, pending in pendings.items()}
 
 
+def _sum_of(amounts: "array[int]") -> int:
+    return native.plain.sum_of(amounts) if native.IS_COMPILED else sum(amounts)
+
+
 def recount(accounts: Accounts) -> list[CurrencyTotals]:
     """The same lines summed over the accounts: a third of a second for a million."""
     sums: dict[str, list[int]] = {}
+
+    def add(currency: str, *numbers: int) -> None:
+        line = sums.setdefault(currency, [0] * len(numbers))
+        for place, number in enumerate(numbers):
+            line[place] += number
+
     for first in range(0, len(accounts), _COUNTED_AT_ONCE):
         part = slice(first, first + _COUNTED_AT_ONCE)
         currencies, columns = accounts.currencies[part], [column[part] for column in accounts.balance_columns()]
-        is_one = len(set(currencies)) == 1
-        rows = [(len(currencies), *map(sum, columns))] if is_one else zip(repeat(1), *columns)
-        for currency, row in zip(currencies, rows, strict=not is_one):
-            sums[currency] = [*map(add, sums.get(currency, repeat(0)), row)]
+        if len(set(currencies)) == 1:
+            add(currencies[0], len(currencies), *map(_sum_of, columns))
+        else:
+            for currency, *balances in zip(currencies, *columns, strict=True):
+                add(currency, 1, *balances)
     return [CurrencyTotals(currency, *sums[currency]) for currency in sorted(sums)]

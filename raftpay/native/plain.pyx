@@ -709,19 +709,46 @@ cdef inline bint _has_room(Balances *of, Transfer *event) noexcept:
     return not (credit_guards & LIMITS_CREDITS and credits > of.debits_posted[event.credit])
 
 
-cdef inline int _add_to_history(histories, array rows, int32_t account, int64 row, int64 base) except -1:
+cdef inline int _add_to_history(histories, array rows, Balances *of, int32_t account, int64 row, int64 base) except -1:
     """Histories.add for one of the two accounts. rows: its history. base: Movements.base."""
-    cdef Py_ssize_t dead = 0
     (<int64 *>_grow(rows, 1))[0] = row
-    if Py_SIZE(rows) == CHECKPOINT_ROWS and rows.data.as_longlongs[0] < base:
-        # The first case of Histories.checkpoint, that of all accounts but the busiest.
-        while rows.data.as_longlongs[dead] < base and dead < CHECKPOINT_ROWS - 1:
-            dead += 1
-        memmove(rows.data.as_longlongs, rows.data.as_longlongs + dead, 8 * (CHECKPOINT_ROWS - dead))
-        resize_smart(rows, CHECKPOINT_ROWS - dead)
-    elif Py_SIZE(rows) % CHECKPOINT_ROWS == 0:
-        histories.checkpoint(account)
+    return 0 if Py_SIZE(rows) % CHECKPOINT_ROWS else _checkpoint(histories.checkpoints, rows, of, account, base)
+
+
+cdef int _checkpoint(dict checkpoints, array rows, Balances *of, int32_t account, int64 base) except -1:
+    """As Histories.checkpoint. The last row is never below the base."""
+    cdef Py_ssize_t dead = 0
+    while dead < Py_SIZE(rows) - 1 and rows.data.as_longlongs[dead] < base:
+        dead += 1
+    if dead and Py_SIZE(rows) == CHECKPOINT_ROWS:
+        return _drop_first(rows, dead)
+    cdef array kept = checkpoints.get(account)
+    if kept is None:
+        kept = checkpoints[account] = clone(_INT64, 0, zero=False)
+    cdef int64 *balances = <int64 *>_grow(kept, 4)
+    balances[0], balances[1] = of.debits_pending[account], of.debits_posted[account]
+    balances[2], balances[3] = of.credits_pending[account], of.credits_posted[account]
+    _drop_first(rows, dead - dead % CHECKPOINT_ROWS)
+    return _drop_first(kept, dead // CHECKPOINT_ROWS * 4)
+
+
+cdef inline int _drop_first(array column, Py_ssize_t count) except -1:
+    """Removes cells of 64 bits, not all."""
+    assert count < Py_SIZE(column)
+    if count:
+        memmove(column.data.as_longlongs, column.data.as_longlongs + count, 8 * (Py_SIZE(column) - count))
+        resize_smart(column, Py_SIZE(column) - count)
     return 0
+
+
+def sum_of(array amounts not None):
+    """As `sum`, for a column of 64 bits."""
+    assert amounts.ob_descr.itemsize == 8
+    cdef Py_ssize_t place
+    cdef wide found = 0
+    for place in range(Py_SIZE(amounts)):
+        found += amounts.data.as_longlongs[place]
+    return <int64>found if 0 <= found <= AMOUNT_MAX else sum(amounts)
 
 
 def replay_plain(books, block):
@@ -743,8 +770,8 @@ def replay_plain(books, block):
         with cython.overflowcheck(True):
             of.debits_posted[dr] = of.debits_posted[dr] + amounts[place]
             of.credits_posted[cr] = of.credits_posted[cr] + amounts[place]
-        _add_to_history(histories, rows[dr], dr, first + place, base)
-        _add_to_history(histories, rows[cr], cr, first + place, base)
+        _add_to_history(histories, rows[dr], &of, dr, first + place, base)
+        _add_to_history(histories, rows[cr], &of, cr, first + place, base)
 
 
 cdef inline void _prefetch_history(list histories, int32_t account, int step) noexcept:
@@ -943,8 +970,8 @@ cdef class PlainCommand:
                 continue
             balances.debits_posted[event.debit] += event.amount
             balances.credits_posted[event.credit] += event.amount
-            _add_to_history(histories, histories_rows[event.debit], event.debit, first + created, base)
-            _add_to_history(histories, histories_rows[event.credit], event.credit, first + created, base)
+            _add_to_history(histories, histories_rows[event.debit], &balances, event.debit, first + created, base)
+            _add_to_history(histories, histories_rows[event.credit], &balances, event.credit, first + created, base)
             if created < place:
                 rows.slot_of(event.fingerprint, first + place).number = first + created + 1
                 self._transfers[created] = event[0]
@@ -961,12 +988,12 @@ cdef class PlainCommand:
         cdef int64 *timestamps = <int64 *>_grow(block.timestamps, count)
         cdef uint16_t *codes = <uint16_t *>_grow(block.codes, count)
         cdef Transfer *event
-        cdef wide total = 0
+        cdef wide moved = 0
         for place in range(count):
             event = &self._transfers[place]
             debits[place], credits[place], codes[place] = event.debit, event.credit, event.code
             amounts[place], timestamps[place] = event.amount, event.timestamp
-            total += event.amount
+            moved += event.amount
         # As Block.add_plain_columns.
         _fill(block.flags, count, 0)
         _fill(block.links, count, 0xFF)  # NO_LINK, -1
@@ -975,4 +1002,4 @@ cdef class PlainCommand:
         (<Texts?>block.target_ids).add_empty(count)
         self._add_texts(block.references, are_ids=False)
         self._add_texts(block.ids, are_ids=True)
-        return <int64>total if total <= AMOUNT_MAX else sum(block.amounts[-count:])
+        return <int64>moved if moved <= AMOUNT_MAX else sum(block.amounts[-count:])

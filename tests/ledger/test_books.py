@@ -83,7 +83,7 @@ def test_a_long_chain_is_taken_back_over_the_checkpoints_of_a_history() -> None:
 
     after = contents(ledger._books)
     assert len(chain) > CHECKPOINT_ROWS
-    assert (after["histories.rows"], after["histories._checkpoints"]) == (before["histories.rows"], [])
+    assert (after["histories.rows"], after["histories.checkpoints"]) == (before["histories.rows"], [])
     assert after["accounts.debits_posted"] == before["accounts.debits_posted"]
 
 
