@@ -181,6 +181,7 @@ def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOption
         ),
         snapshots=SnapshotOptions(
             log_bytes_max=snapshot.log_bytes_max,
+            entry_bytes=512,
             tail_bytes=snapshot.tail_bytes,
             chunk_bytes=min(256 * KIB, config.raft.append_bytes_max),
             rate_bytes_s=snapshot.fetch_rate_bytes_max,

@@ -42,6 +42,8 @@ class Snapshots:
         self.is_writing = False
         # After a full disk, wait until the log has grown by a tenth of the limit.
         self._retry_bytes = 0
+        # The log was too short for a snapshot when so much was applied.
+        self._short_index = 0
         # A snapshot, or the log after it, is corrupt: take the next one at once; after a full disk, a while later.
         self.is_wanted = False
         self.not_before_s = float("-inf")
@@ -54,7 +56,8 @@ class Snapshots:
     @property
     def log_bytes(self) -> int:
         """How much log the next start would have to apply again."""
-        return self.compaction.journal.bytes_after(self.index)
+        journal, index = self.compaction.journal, self.index
+        return journal.bytes_after(index) + (journal.last_index - index) * self.options.entry_bytes
 
     @property
     def is_recent(self) -> bool:
@@ -64,13 +67,17 @@ class Snapshots:
     def tick(self, applied_index: int, now_s: float) -> None:
         """Take a snapshot if it is due, and compact the log past the verified one."""
         self.compaction.tick(now_s)
+        if applied_index == self._short_index and not self.is_wanted:
+            return
         newest = self.store.newest
         index, size = (0, 0) if newest is None else (newest.index, newest.size_bytes)
         if self.is_writing or applied_index <= max(1, index):
             return
-        length = self.compaction.journal.bytes_after(index)
+        length = self.log_bytes
         if length > max(self.options.log_bytes_max, size // 2, self._retry_bytes) or self.is_due(now_s):
             self._make(applied_index, length)
+        else:
+            self._short_index = applied_index
 
     def is_due(self, now_s: float) -> bool:
         """Whether one must be taken whatever the length of the log."""

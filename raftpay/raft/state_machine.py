@@ -71,12 +71,14 @@ class StateMachine(Applying, Protocol):
 class SnapshotOptions:
     """log_bytes_max: a snapshot is taken when the journal has grown by this much since the last one, and by half of
     that snapshot's size: with many accounts, snapshots would otherwise write more than all transfers.
+    entry_bytes: each entry counts as so much longer there, because many small ones take longer to apply again.
     tail_bytes: how much log is always kept, for followers that lag a little.
     chunk_bytes: in one message. rate_bytes_s: what a node sends to all its peers together.
     pin_log_bytes_max: a snapshot that a follower is fetching is kept, with the log after it, up to this much log.
     """
 
-    log_bytes_max: int = 16 << 20
+    log_bytes_max: int = 32 << 20
+    entry_bytes: int = 0
     tail_bytes: int = 16 << 20
     chunk_bytes: int = 256 << 10
     rate_bytes_s: int = 32 << 20

@@ -690,7 +690,7 @@ def snapshot_of(lab: Lab, name: str) -> SnapshotInfo:
     """A new snapshot of a node's state, with its log kept whole."""
     snapshots = lab.members[name].snapshots
     assert snapshots is not None
-    snapshots.options = SnapshotOptions(log_bytes_max=0, tail_bytes=1 << 20)
+    snapshots.is_wanted = True
     snapshots.tick(lab.members[name].engine.applied_index, lab.clock.now_s)
     assert snapshots.store.newest is not None
     return snapshots.store.newest
@@ -789,3 +789,17 @@ def test_a_start_names_the_sealed_file_without_which_its_snapshot_gives_no_state
     sealed.disks["n3"].create(SEALED.name).pwrite(HISTORY, 0)
     with pytest.raises(CorruptionError, match="0 of 1 segments are here"):
         sealed.start("n3")
+
+
+@pytest.mark.parametrize(("entry_bytes", "is_taken"), [(0, False), (1000, True)])
+def test_many_small_entries_make_a_snapshot_due_before_their_bytes_do(
+    clock: Clock, entry_bytes: int, *, is_taken: bool
+) -> None:
+    lab = Lab(clock, snapshots=SnapshotOptions(log_bytes_max=8000, entry_bytes=entry_bytes))
+    lab.elect("n1")
+
+    write(lab, 10)
+
+    snapshots = lab.members["n1"].snapshots
+    assert snapshots is not None
+    assert (snapshots.index > 0) == is_taken
