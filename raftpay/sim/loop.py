@@ -143,8 +143,26 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         if self.is_paused or self._inbox or schedule.now_s < self._busy_until_s:
             self._inbox.append((act, args))
             self._arm()
-        else:
-            self._turn(act, args)
+            return
+        ready, schedule.running = self._ready, self
+        if schedule.entered is not self:
+            schedule.enter(self)
+        try:
+            act(*args)
+            while ready and not self.is_cut:
+                handle = ready.popleft()
+                if handle.callback is not None:
+                    handle.callback(*handle.args)
+        except Exception:
+            # If power loss or a kill interrupted a write, the rest of the iteration never happened; the owner ends this
+            # life.
+            if not self.is_cut:
+                raise
+        finally:
+            schedule.running = None
+            self._busy_until_s = schedule.now_s + TURN_S + self.spent_s
+            self.spent_s = 0.0
+        self.after_turn()
 
     def pause(self) -> None:
         self.is_paused = True
@@ -185,29 +203,7 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
             return
         acts = list(self._inbox)
         self._inbox.clear()
-        self._turn(_do_all, (acts,))
-
-    def _turn(self, act: Act, args: tuple[object, ...]) -> None:
-        schedule, ready = self._schedule, self._ready
-        schedule.running = self
-        if schedule.entered is not self:
-            schedule.enter(self)
-        try:
-            act(*args)
-            while ready and not self.is_cut:
-                handle = ready.popleft()
-                if handle.callback is not None:
-                    handle.callback(*handle.args)
-        except Exception:
-            # If power loss or a kill interrupted a write, the rest of the iteration never happened; the owner ends this
-            # life.
-            if not self.is_cut:
-                raise
-        finally:
-            schedule.running = None
-            self._busy_until_s = schedule.now_s + TURN_S + self.spent_s
-            self.spent_s = 0.0
-        self.after_turn()
+        self.deliver(_do_all, acts)
 
     # ---- the interface that asyncio and the node's code use
 
@@ -235,7 +231,9 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         return handle
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> SimHandle:  # type: ignore[override]  # fewer type variables
-        return self.call_at(self.time() + delay, callback, *args)
+        handle = SimHandle(callback, args)
+        self._schedule.at((self.time() + delay - self.offset_s) / self.rate, self._due, handle)
+        return handle
 
     def _due(self, handle: SimHandle) -> None:
         if handle.callback is not None:

@@ -112,7 +112,8 @@ class Socket(asyncio.Transport):
         if not self._is_reading:
             self._unread.append(data)
             return
-        data, self._unread = b"".join([*self._unread, data]), []
+        if self._unread:
+            data, self._unread = b"".join([*self._unread, data]), []
         if data:
             self._protocol.data_received(data)
 
