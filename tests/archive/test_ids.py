@@ -126,6 +126,14 @@ def test_runs_are_few_and_seldom_written_again_and_the_index_small() -> None:
     assert index.size_bytes <= 16 * len(index)
 
 
+def test_a_large_run_is_written_again_only_when_seven_times_as_many_ids_follow() -> None:
+    size = 1 << 20
+    fingerprints, offsets = np.arange(size, dtype=np.uint64), np.arange(size, dtype=np.uint32)
+    runs = [Run((segment, segment), segment * size, fingerprints, offsets) for segment in range(8)]
+
+    assert [len(IdIndex(Key(8), runs[:count]).to_merge()) for count in (7, 8)] == [0, 8]
+
+
 def test_runs_of_any_sizes_become_few() -> None:
     key, ordinal = Key(12), 0
     runs = []
