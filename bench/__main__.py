@@ -26,6 +26,9 @@ from raftpay.ops.local import LocalCluster
 from raftpay.ops.picture.timeline import percentile
 
 FSYNCS = 300
+# For each second of a row, so that it measures client and cluster, not the making of transfers.
+MADE_BEFORE = 400_000
+MADE_BEFORE_MAX = 4_000_000
 # The loads of `raftpay bench` that pay, and two more.
 WORKS = {
     "bulk-several": replace(LOADS["bulk"], payers=4),
@@ -83,7 +86,8 @@ def measure_work(name: str, clusters: dict[str, LocalCluster], seconds: float) -
         if name == "single-sync":
             record = pay_blocking(place, seconds)
         else:
-            record = run_load(Payers(place, load, ACCOUNTS, seconds=seconds).run())
+            made_before = min(int(MADE_BEFORE * seconds), MADE_BEFORE_MAX)
+            record = run_load(Payers(place, load, ACCOUNTS, seconds=seconds, made_before=made_before).run())
         plain = plain or record.rate
         title = f"  with TLS: {record.rate / plain - 1:+.0%}" if kind and plain else str(load)
         latency = record.latency_ms

@@ -30,8 +30,10 @@ ACCOUNTS = 100_000
 MILLION = 1_000_000
 IN_FLIGHT = 2
 RETURN_TIMEOUT_S = 600.0
-# So many transfers are a little less log than makes a snapshot due.
-BEHIND_SNAPSHOT = 250_000
+# A little less log than makes a snapshot due.
+BEHIND_SNAPSHOT = 0.9
+# About as long as a snapshot takes.
+SNAPSHOT_S = 0.3
 QUIET_S = 10.0
 REST_S = 4.0
 # Single transfers of a few clients: what a shop sends while a node is rebuilt.
@@ -156,10 +158,15 @@ def applied_index(cluster: LocalCluster) -> int:
 def measure_restarts(cluster: LocalCluster, paid: Paid, figures: dict[str, object]) -> None:
     """The killed node has much to apply again: it is killed when nearly all is written that makes a snapshot due."""
     name = follower_of(cluster)
-    cluster.stop_node(name)  # it takes a snapshot
-    cluster.start_node(name)
-    wait_back(cluster, name, applied_index(cluster))
-    run_load(pay_more(cluster.addresses, paid, BEHIND_SNAPSHOT))
+    before = cluster.wait_answer(name).snapshot_index
+    while (snapshot_index := cluster.wait_answer(name).snapshot_index) == before:
+        run_load(pay_more(cluster.addresses, paid, 1))
+        time.sleep(SNAPSHOT_S)
+    transfer_bytes = len(msgspec.msgpack.encode(paid.samples["last"])) / BATCH_EVENTS_MAX
+    count = int(BEHIND_SNAPSHOT * cluster.config.snapshot.log_bytes_max / transfer_bytes)
+    run_load(pay_more(cluster.addresses, paid, count))
+    time.sleep(REST_S)
+    assert cluster.wait_answer(name).snapshot_index == snapshot_index, "too little is left to apply again"
     index = applied_index(cluster)
     for how, end in (("SIGKILL", cluster.kill), ("a clean stop", cluster.stop_node)):
         wait_back(cluster, name, index)

@@ -19,8 +19,6 @@ from raftpay.ops.bench.record import Record, Schedule
 
 DEADLINE_S: Final = 30.0
 PAYERS: Final = 64
-# Batches are made before the load begins, up to so many transfers: it measures the cluster, not itself.
-_MADE_BEFORE: Final = 200_000
 # More than a segment of history has, so that sealing gains nothing when they repeat.
 _PAIRS_MIN: Final = 200_003
 # After an error that came at once.
@@ -100,19 +98,30 @@ class Transfers:
         self._made = map(Transfer, ids, *sides, itertools.repeat(100))
 
     def take(self, count: int) -> list[Transfer]:
-        return list(itertools.islice(self._made, count))
+        return [next(self._made)] if count == 1 else list(itertools.islice(self._made, count))
 
 
 class Payers:
-    """Those of one load. calls_per_s: of all together; None if each calls again as soon as it has its answer."""
+    """Those of one load. calls_per_s: of all together; None if each calls again as soon as it has its answer.
+
+    made_before: batches are made before the load begins, up to so many transfers of some 200 bytes each. Later ones
+        take their time from the load, and from nodes on the same cores.
+    """
 
     def __init__(
-        self, place: Place, load: Load, accounts: int, *, seconds: float, calls_per_s: float | None = None
+        self,
+        place: Place,
+        load: Load,
+        accounts: int,
+        *,
+        seconds: float,
+        calls_per_s: float | None = None,
+        made_before: int = 200_000,
     ) -> None:
         self._place, self._load = place, load
         self._made = Transfers(accounts)
-        ready = _MADE_BEFORE // load.batch if load.batch > 1 else 0
-        self._ready = [self._made.take(load.batch) for _ in range(ready)]
+        ready = made_before // load.batch if load.batch > 1 else 0
+        self._ready = [self._made.take(load.batch) for _ in range(ready)][::-1]
         self._schedule = Schedule(seconds, calls_per_s)
         self.record = Record(self._schedule)
 
