@@ -61,10 +61,14 @@ class Claims:
 
 @dataclass(slots=True)
 class Committed:
-    """One committed entry, and the results of its first application."""
+    """One committed entry, and the results of its first application.
+
+    commit_term: in which it was committed. A candidate of an earlier term may still win without it, by late votes.
+    """
 
     term: int
     payload: bytes
+    commit_term: int
     results: Sequence[Results] | None = None
 
 
@@ -379,7 +383,8 @@ class Invariants:
         journal = life.journal
         for index in range(max(2, journal.first_index), self.commit_max + 1):
             committed = self.committed[index]
-            if committed.term < term and (index > journal.last_index or journal.term_at(index) != committed.term):
+            is_missing = index > journal.last_index or journal.term_at(index) != committed.term
+            if is_missing and committed.commit_term < term:
                 raise self.trace.violated(
                     "leader completeness",
                     f"{life.name} leads in term {term} without entry {index} of term {committed.term}, which is "
@@ -398,7 +403,7 @@ class Invariants:
                     f"{life.name} commits entry {index} of term {term}, it is committed with term {known.term}",
                 )
             return
-        self.committed[index] = Committed(term, self.entries[index, term][0])
+        self.committed[index] = Committed(term, self.entries[index, term][0], journal.term_at(life.raft.commit_index))
         self.commit_max = index
         members = life.raft.members
         holders = [

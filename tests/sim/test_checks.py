@@ -1,6 +1,7 @@
 """The simulator can fail: with a remedy taken out of the engine, or a history that no ledger gives, it says so."""
 
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 
 import msgspec
@@ -10,6 +11,7 @@ from raftpay.ledger.types import Account
 from raftpay.ledger.window import WindowSizes
 from raftpay.operations import Lookup, Operations, Read
 from raftpay.raft.books import Books
+from raftpay.raft.determinism import clock_replaced
 from raftpay.raft.elections import Elections
 from raftpay.raft.files import Files
 from raftpay.raft.following import Following
@@ -23,7 +25,8 @@ from raftpay.service.reads import LinearizableReads
 from raftpay.service.requests import build_command, check_create_accounts
 from raftpay.sim.history import History, Question
 from raftpay.sim.invariants import Committed
-from raftpay.sim.run import Outcome, Plan, check_kinds, shrink, simulate
+from raftpay.sim.node import leader_of
+from raftpay.sim.run import Outcome, Plan, Simulation, check_kinds, shrink, simulate
 from raftpay.sim.trace import Trace, ViolationError
 from raftpay.storage.journal import Journal
 from raftpay.storage.sim_disk import SimDisk
@@ -61,6 +64,25 @@ def test_a_vote_that_is_not_saved_is_found(monkeypatch: pytest.MonkeyPatch) -> N
     outcome = first_failure(range(3), Plan(0, requests=100))
 
     assert outcome.violation == "persist before you send"
+
+
+def test_a_leader_may_lack_only_what_was_committed_after_its_term() -> None:
+    """Seed 120004802: a paused candidate of term 2 read its vote when term 3 had committed more entries of term 1."""
+    simulation = Simulation(Plan(1, kinds=()), links={})
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+        simulation.begin()
+        simulation._pass_time(2.0, lambda: False)
+        leader, invariants = leader_of(simulation.members), simulation.invariants
+        assert leader is not None
+        assert leader.life is not None
+        term, index = leader.life.raft.term, invariants.commit_max
+
+        invariants.committed[index] = Committed(term - 1, b"", commit_term=term + 1)
+        invariants._elected(leader.life, term)
+
+        invariants.committed[index] = Committed(term - 1, b"", commit_term=term - 1)
+        with pytest.raises(ViolationError, match="leader completeness"):
+            invariants._elected(leader.life, term)
 
 
 def test_a_read_without_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,7 +207,7 @@ def history(now_s: Callable[[], float] = lambda: 0.0) -> History:
 
 def opened(time: int, name: str) -> Committed:
     payload = build_command(time, [check_create_accounts(msgspec.msgpack.encode([Account(name, "EUR")]))])
-    return Committed(1, b"\0" + payload)
+    return Committed(1, b"\0" + payload, commit_term=1)
 
 
 def asked(told: History, read: Read = "linearizable") -> Question:
