@@ -68,8 +68,11 @@ class Churn:
         life = leader.life
         present = life.raft.members
         # A program that is too old would stop at the first entry in a version that the others have agreed on meanwhile.
+        # One that was removed with damage would become a voter that `may_lose` has not reckoned with.
         absent = [
-            member for member in self._members if member.name not in present and member.release == NEXT_COMMAND_VERSION
+            member
+            for member in self._members
+            if member.name not in present and member.release == NEXT_COMMAND_VERSION and member.is_sound
         ]
         leavers = [name for name in present if self.may_lose(name)] if _voters(present) > self._founders else []
         if leavers and (not absent or rng.random() < 0.6):

@@ -7,6 +7,7 @@ import os
 import random
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -160,6 +161,21 @@ def test_what_was_acknowledged_counts_while_something_before_it_is_mended() -> N
 
     assert outcome.violation == ""
     assert outcome.counts.scrub_found > 0
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_only_a_sound_node_is_added(*, is_damaged: bool) -> None:
+    """Seed 120004843: one with wrong books was removed and added again, and then two of four voters had wrong ones."""
+    simulation = Simulation(Plan(FIRST_SEED, kinds=("membership",), only=()), links={})
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+        simulation.begin()
+        simulation._pass_time(2.0, lambda: False)
+        simulation.members[-1].is_damaged = is_damaged
+
+        simulation.faults._churn.change(random.Random(1))
+        simulation._pass_time(3.0, lambda: False)
+
+        assert simulation.faults._churn.added == (not is_damaged)
 
 
 def test_a_disk_is_kept_while_a_change_of_members_that_needs_it_is_on_its_way() -> None:
