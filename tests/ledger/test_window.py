@@ -1,5 +1,6 @@
 """What leaves the memory, and what the ledger says and refuses afterwards. The twin's runs drop rows at random."""
 
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -460,3 +461,26 @@ def test_what_is_not_sealed_is_never_dropped() -> None:
 
     with pytest.raises(AssertionError, match="segment 0 is not sealed"):
         pair.keeping.drop_before(1)
+
+
+def test_the_columns_of_a_dropped_cut_are_used_again_also_for_more_accounts() -> None:
+    pair = Pair()
+    pair.fill("x", 60)
+    column = weakref.ref(pair.dropping.cuts[0].balances[3])
+    pair.apply(Command(pair.keeping.time + 1, [CreateAccounts([Account("new", "EUR")])]))
+
+    pair.fill("y", 60)
+
+    assert any(column() is used for used in pair.dropping.cuts[-1].balances)
+    assert pair.dropping.cuts[-1] == pair.keeping.cuts[-1]
+
+
+def test_an_image_stays_as_it_was_however_many_cuts_are_dropped_while_it_is_written() -> None:
+    pair = Pair()
+    pair.fill("x", 60)
+    image = pair.dropping.image()
+    before = b"".join(image.chunks())
+
+    pair.fill("y", 150)
+
+    assert b"".join(image.chunks()) == before
