@@ -5,7 +5,7 @@ what a crash interrupted, but a check must leave everything as it is.
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from raftpay.errors import StorageError
@@ -68,6 +68,11 @@ class OverlayFile:
         if self._content.written is None:
             self._content.written = bytearray(self.pread(self.size(), 0))
         return self._content.written
+
+
+def file_in_memory(name: str, parts: Iterable[bytes]) -> OverlayFile:
+    """An open file that is on no disk."""
+    return OverlayFile(name, _Content(bytearray().join(parts)), None)
 
 
 class OverlayDisk:

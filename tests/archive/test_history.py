@@ -202,6 +202,23 @@ def test_a_lookup_file_that_is_not_the_segments_own_is_made_again(harm: str) -> 
     assert told == [names[0]]
 
 
+def test_a_damaged_lookup_file_on_a_full_disk_is_made_again_in_memory() -> None:
+    """Seed 120020084 of the simulator: the node stopped at the entry that needed it."""
+    pair = SideBySide(Random(4))
+    pair.seal(3, 200)
+    told: list[str] = []
+    pair.archive.on_repaired = told.append
+    for name in pair.disk.list("index"):
+        if name.endswith(".lookup"):
+            pair.disk.flip_bit(f"index/{name}", 4096 + 50)
+    pair.disk.capacity_bytes = 0
+
+    check_ids(pair)
+    check_rows(pair)
+
+    assert told == []
+
+
 def test_a_lookup_file_that_cannot_be_read_is_made_again_from_its_segment() -> None:
     """Seed 536864343 of the simulator: a node stopped at the row that it could not read, at each start."""
     pair = SideBySide(Random(4))
