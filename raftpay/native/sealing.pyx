@@ -176,10 +176,13 @@ cdef inline uint64 _bits(uint64 fingerprint) noexcept nogil:
     return bits
 
 
-cdef bint _is_in(const uint64 *run, Py_ssize_t count, uint64 fingerprint) noexcept:
-    """Fingerprints are spread evenly, so the search begins near its end and takes ever longer steps from there."""
+cdef Py_ssize_t _search(const uint64 *run, Py_ssize_t count, uint64 fingerprint) noexcept:
+    """The first place with the fingerprint, if there is one.
+
+    Fingerprints are spread evenly, so the search begins near its end and takes ever longer steps from there.
+    """
     cdef Py_ssize_t low = (fingerprint >> 33) * count >> 31, high = low, step = 64, middle
-    while low > 0 and run[low] > fingerprint:
+    while low > 0 and run[low] >= fingerprint:
         low, high, step = max(0, low - step), low, 4 * step
     while high < count - 1 and run[high] < fingerprint:
         low, high, step = high, min(count - 1, high + step), 4 * step
@@ -189,7 +192,7 @@ cdef bint _is_in(const uint64 *run, Py_ssize_t count, uint64 fingerprint) noexce
             low = middle + 1
         else:
             high = middle
-    return run[low] == fingerprint
+    return low
 
 
 cdef class Filter:
@@ -208,12 +211,14 @@ cdef class Filter:
             for place in range(len(fingerprints)):
                 self._words[fingerprints[place] >> self._shift] |= _bits(fingerprints[place])
 
-    def places(self, array fingerprints not None, tuple runs not None):
-        """The places of those fingerprints that pass the filter and are in one of the runs."""
+    def places(self, array fingerprints not None, tuple runs not None, int64 end):
+        """The places of those fingerprints that pass the filter and are in a run, with an ordinal below `end`."""
         assert fingerprints.ob_descr.itemsize == 8
         cdef const uint64 *wanted = fingerprints.data.as_ulonglongs
         cdef const uint64[::1] known
-        cdef Py_ssize_t place, count = len(fingerprints)
+        cdef const uint32_t[::1] offsets
+        cdef int64 offsets_end
+        cdef Py_ssize_t place, at, count = len(fingerprints)
         cdef list passed = []
         for place in range(count):
             prefetch(&self._words[wanted[min(place + AHEAD, count - 1)] >> self._shift])
@@ -223,8 +228,14 @@ cdef class Filter:
             return passed
         found = set()
         for run in runs:
-            known = run.fingerprints
+            known, offsets, offsets_end = run.fingerprints, run.offsets, end - run.base
+            assert len(known) == len(offsets)
+            if not len(known) or offsets_end <= 0:
+                continue
             for place in passed:
-                if len(known) and _is_in(&known[0], len(known), wanted[place]):
-                    found.add(place)
+                at = _search(&known[0], len(known), wanted[place])
+                while at < len(known) and known[at] == wanted[place]:
+                    if offsets[at] < offsets_end:
+                        found.add(place)
+                    at += 1
         return sorted(found)

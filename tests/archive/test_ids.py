@@ -7,10 +7,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from raftpay import native
 from raftpay.archive.ids import IdIndex, Key, Run, merged, run_of
 from raftpay.archive.pages import CONTENT_BYTES, PAGE_BYTES, Paged, PageDamagedError, PagedFile
 from raftpay.archive.runs import covering, encode_run, read_run, run_name
 from raftpay.errors import CorruptionError
+from raftpay.ledger.transfers import joined_texts
 from raftpay.storage.sim_disk import SimDisk
 
 STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -124,6 +126,18 @@ def test_runs_are_few_and_seldom_written_again_and_the_index_small() -> None:
     assert len(index.runs) == 1
     assert written <= 3 * len(index)
     assert index.size_bytes <= 16 * len(index)
+
+
+@pytest.mark.parametrize("end", [0, 1, 150, 300, 301, 899, 900, 1200])
+def test_no_id_before_an_ordinal_is_missed_although_later_ones_have_its_fingerprint(end: int) -> None:
+    key, dice = Key(3), Random(end)
+    ids = [f"t{dice.randrange(200)}" for _ in range(1200)]
+    runs = [run_of(key, ids[base : base + 300], base // 300, base) for base in range(0, 1200, 300)]
+    index = IdIndex(key, [merged(runs[:3]), runs[3]])
+
+    found = set(index.may_contain(joined_texts([ids]), end=end))
+
+    assert found == set(ids[:end] if native.IS_COMPILED else ids)
 
 
 def test_a_large_run_is_written_again_only_when_seven_times_as_many_ids_follow() -> None:

@@ -124,7 +124,9 @@ def test_fingerprints_are_found_however_unevenly_they_are_spread() -> None:
         wanted = array("Q", range(least, least + 4000))
         run = Run((0, 0), 0, np.repeat(np.array(wanted[1::2], np.uint64), 2), np.arange(4000, dtype=np.uint32))
 
-        assert passing.places(wanted, (run,)) == [*range(1, 4000, 2)]
+        assert passing.places(wanted, (run,), 4000) == [*range(1, 4000, 2)]
+        # Of two equal fingerprints, only the first has an ordinal below the end.
+        assert passing.places(wanted, (run,), 2001) == [*range(1, 2002, 2)]
 
 
 @pytest.mark.parametrize(
