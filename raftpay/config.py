@@ -184,7 +184,7 @@ class JournalConfig:
 class SnapshotConfig:
     """When to take a snapshot and compact the journal, and how fast peers may fetch it."""
 
-    log_bytes_max: int = _setting(32 * MIB, 64 * KIB, 65_536 * MIB)
+    log_bytes_max: int = _setting(24 * MIB, 64 * KIB, 65_536 * MIB)
     tail_bytes: int = _setting(16 * MIB, 0, 65_536 * MIB)
     fetch_rate_bytes_max: int = _setting(32 * MIB, 64 * KIB, 65_536 * MIB)
 

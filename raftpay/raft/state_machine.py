@@ -77,7 +77,7 @@ class SnapshotOptions:
     pin_log_bytes_max: a snapshot that a follower is fetching is kept, with the log after it, up to this much log.
     """
 
-    log_bytes_max: int = 32 << 20
+    log_bytes_max: int = 24 << 20
     entry_bytes: int = 0
     tail_bytes: int = 16 << 20
     chunk_bytes: int = 256 << 10
