@@ -77,11 +77,17 @@ class Question(Request, kw_only=True, frozen=True):
 
 
 class NewAccounts(Request, frozen=True):
+    """after: as in NewTransfers."""
+
     events: Annotated[list[Account], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
+    after: Unsigned | None = None
 
 
 class NewTransfers(Request, frozen=True):
+    """after: the number of the last write on the same connection. This one takes effect after it, or not at all."""
+
     events: Annotated[list[Transfer], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
+    after: Unsigned | None = None
 
 
 class AccountAct(Request, frozen=True):

@@ -46,7 +46,7 @@ class EventKind(Generic[Event, ResultKind]):
     """The differences between the two kinds of events.
 
     name: what callers name the list of them. fate_shared: flags that tie an event to the others of its request; such a
-        request is neither split nor shared.
+        request is neither split nor shared. part_events: longer lists are split; fewer only in simulations.
     """
 
     name: str
@@ -55,6 +55,7 @@ class EventKind(Generic[Event, ResultKind]):
     decoder: msgspec.msgpack.Decoder[list[Event]]
     results: ResultTable[ResultKind]
     fate_shared: int
+    part_events: int = BATCH_EVENTS_MAX
 
 
 ACCOUNT_EVENTS: Final = EventKind(
@@ -113,12 +114,12 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
     if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
         raise Rejected(f"{kind.name}[{index}]: found {type(events[index]).__name__}, expected {kind.struct.__name__}")
-    if len(events) <= BATCH_EVENTS_MAX:
+    if len(events) <= kind.part_events:
         return _encode_some(kind, events, 0)
     return [
         batch
-        for start in range(0, len(events), BATCH_EVENTS_MAX)
-        for batch in _encode_some(kind, events[start : start + BATCH_EVENTS_MAX], start, is_part=True)
+        for start in range(0, len(events), kind.part_events)
+        for batch in _encode_some(kind, events[start : start + kind.part_events], start, is_part=True)
     ]
 
 

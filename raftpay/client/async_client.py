@@ -216,7 +216,7 @@ class AsyncClient:
     ) -> Outcomes[CreateAccountResult]:
         """Open accounts. Returns one Outcome for each, in order; sending the same again gives `exists`.
 
-        More than BATCH_EVENTS_MAX are sent in several requests, one after another.
+        More than BATCH_EVENTS_MAX are sent in several requests, which keep their order.
         sent_before: as for create_transfers.
         """
         return await self.account_creation.create(accounts, self._deadline(deadline_s), sent_before=sent_before)
@@ -226,7 +226,7 @@ class AsyncClient:
     ) -> Outcomes[CreateTransferResult]:
         """Move money. Returns one Outcome for each transfer, in order; sending the same again gives `exists`.
 
-        More than BATCH_EVENTS_MAX are sent in several requests, one after another, so that each transfer can build on
+        More than BATCH_EVENTS_MAX are sent in several requests, which keep their order: each transfer can build on
         those before it. If any are LINKED or IMPORTED, they are Rejected instead, because these flags apply within one
         request.
 

@@ -6,25 +6,26 @@ Used by the client's calls and lanes; routing.py decides what a reply or a failu
 import asyncio
 from collections.abc import Callable
 
-from raftpay.client.connection import Connections, Ending, OnEnding, TokenRefusedError
+from raftpay.client.connection import Connection, Connections, Ending, OnEnding, TokenRefusedError
 from raftpay.client.routing import Decision, Effort, GiveUp, Retry, Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
 # Params are built for each attempt: a shared request drops events whose callers gave up.
 MakeParams = Callable[[], Params]
+# A connection, and the number of a request on it.
+Sent = tuple[Connection, int]
 
 
-def try_send(connections: Connections, effort: Effort, make_params: MakeParams, on_ending: OnEnding) -> bool:
-    """Send at once if the connection is open; else do nothing and return False."""
-    connection = connections.ready(effort.address)
+def try_send(connection: Connection | None, effort: Effort, params: Params, on_ending: OnEnding) -> Sent | None:
+    """Send at once if there is an open connection; else do nothing and return None."""
     if connection is None:
-        return False
+        return None
     try:
-        connection.request(effort.method, make_params(), on_ending)
+        number = connection.request(effort.method, params, on_ending)
     except ConnectionError:
-        return False
+        return None
     effort.sent()
-    return True
+    return connection, number
 
 
 async def carry(

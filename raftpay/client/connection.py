@@ -65,8 +65,11 @@ class Connection(asyncio.Protocol):
         self.is_open = False
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
-    def request(self, method: str, params: Params, on_ending: OnEnding) -> None:
-        """Send a request; on_ending is called with its result. Raises ConnectionError if nothing was sent."""
+    def request(self, method: str, params: Params, on_ending: OnEnding) -> int:
+        """Send a request and return its number; on_ending is called with its result.
+
+        Raises ConnectionError if nothing was sent.
+        """
         if not self.is_open:
             raise ConnectionError("the connection is closed")
         if len(self._unanswered) >= UNANSWERED_MAX:
@@ -79,6 +82,7 @@ class Connection(asyncio.Protocol):
                 self._watchdog = self._loop.call_later(self._patience.suspicion_s, self._watch)
         self._unanswered[self._last_id] = on_ending
         self._transport.write(data)
+        return self._last_id
 
     def ask(self, method: str, params: Params) -> asyncio.Future[Ending]:
         """Like `request`, for callers that await the result."""

@@ -12,7 +12,7 @@ from typing import Any, Final, Generic
 from raftpay.client.answers import Outcomes, ResultKind, ResultTable
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
 from raftpay.client.doubts import Doubts
-from raftpay.client.lanes import Answer, Lane
+from raftpay.client.lanes import Answer, Call, Lane
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger.results import STATE
 
@@ -30,7 +30,7 @@ class Creation(Generic[Event, ResultKind]):
     def __init__(
         self, kind: EventKind[Event, ResultKind], open_lane: Callable[["Creation[Any, Any]"], Lane]
     ) -> None:  # Any: differs between the kinds
-        self.kind: Final = kind
+        self.kind = kind
         self.doubts: Final = Doubts()
         self._open_lane = open_lane
         self._lane: Lane | None = None
@@ -44,7 +44,7 @@ class Creation(Generic[Event, ResultKind]):
             batches = encode_events(self.kind, events)
             deadline_s = check_deadline(deadline_s)
             if len(batches) == 1:
-                answers = [await lane.send(batches[0], deadline_s)]
+                answers = [await lane.finish(lane.send(batches[0], deadline_s))]
             else:
                 answers = await self._send_in_parts(lane, batches, deadline_s)
         except (NotCommitted, Rejected) as error:
@@ -79,13 +79,20 @@ class Creation(Generic[Event, ResultKind]):
         ) from error
 
     async def _send_in_parts(self, lane: Lane, batches: list[EventBatch], deadline_s: float) -> list[Answer]:
-        """One request after another, because events may build on earlier ones."""
+        """In their order, because events may build on earlier ones; two at a time where the lane can keep it.
+
+        The first goes alone: if it fails, the error is true of the whole list.
+        """
         loop = asyncio.get_running_loop()
         ends_at = loop.time() + deadline_s
         answers: list[Answer] = []
+        ahead: Call | None = None
         try:
-            for batch in batches:
-                answers.append(await lane.send(batch, max(ends_at - loop.time(), MOMENT_S)))
+            for batch, following in zip(batches, [*batches[1:], None], strict=False):
+                left_s = max(ends_at - loop.time(), MOMENT_S)
+                call = ahead or lane.send(batch, left_s)
+                ahead = lane.send_ahead(following, left_s, call) if answers and following else None
+                answers.append(await lane.finish(call))
         except (NotCommitted, Rejected) as error:
             if not answers:
                 raise
@@ -95,6 +102,8 @@ class Creation(Generic[Event, ResultKind]):
                 "Send the same list again, under the same ids: what took effect gives `exists`",
             ) from error
         finally:
+            if ahead is not None:
+                lane.drop(ahead)
             if len(answers) < len(batches):
                 # Nobody is told these results.
                 for batch, _ in zip(batches, answers, strict=False):

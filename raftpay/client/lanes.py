@@ -3,6 +3,9 @@
 One lane for each method that creates. A call with LINKED or IMPORTED events travels alone. Each call has its own
 deadline; a shared request continues as long as one of its calls is waiting. If a node rejects a shared request, its
 calls are sent again one by one, so that none is refused for another's events.
+
+A part of a long list may be sent ahead, while the part before it is on its way. It names that request, and the node
+keeps their order. If it fails, it is sent again only when the part before it has its results.
 """
 
 import asyncio
@@ -15,8 +18,8 @@ from typing import Any, Final
 from msgspec import Struct
 
 from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch, join_events
-from raftpay.client.attempts import carry, try_send
-from raftpay.client.connection import Connections, Ending
+from raftpay.client.attempts import Sent, carry, try_send
+from raftpay.client.connection import Connection, Connections, Ending
 from raftpay.client.doubts import Doubts
 from raftpay.client.routing import Effort, Router
 from raftpay.errors import ClientError, NotCommitted, ProtocolError, Rejected
@@ -60,7 +63,8 @@ class SharedRequest(Struct, eq=False):
 
     calls: all of them until the next attempt, which drops those that gave up. The reply matches what was sent last.
     waiting_count: calls whose callers are still waiting.
-    task: set once it takes more than one attempt on an open connection.
+    task: set once it takes more than one attempt on an open connection. sent: that first attempt.
+    turn: only if it was sent ahead; done once the request before it has its results.
     """
 
     calls: list[Call]
@@ -68,6 +72,8 @@ class SharedRequest(Struct, eq=False):
     waiting_count: int
     event_count: int = 0
     task: asyncio.Task[None] | None = None
+    sent: Sent | None = None
+    turn: asyncio.Future[None] | None = None
     _ids: frozenset[str] | None = None
 
     def params(self) -> Sequence[object]:
@@ -149,25 +155,41 @@ class Lane:
         # The last request carried one call and nothing waited: a lone caller need not wait for company.
         self._is_lone_caller = False
 
-    async def send(self, batch: EventBatch, deadline_s: float) -> Answer:
-        """Return the results of a call's events once they are known. Raises ClientError."""
+    def send(self, batch: EventBatch, deadline_s: float) -> Call:
+        """Begin a call, which `finish` or `drop` must end. Raises NotCommitted if too many are waiting."""
         if self._waiting_events + batch.count > WAITING_EVENTS_MAX:
             raise NotCommitted(
                 f"{self._method}: {self._waiting_events} events are waiting in this client already, at most "
                 f"{WAITING_EVENTS_MAX} may",
                 "It did not happen: send it again when others are done",
             )
-        call = Call(batch, batch.is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future())
-        self._calls[call] = None
-        if call.ends_s < self._timer_due_s:
-            self._set_timer(call.ends_s)
-        self._waiting_events += batch.count
+        call = self._new_call(batch, deadline_s)
         if self._is_lone_caller and not self._in_flight and not self._queue:
             self._start([call])
         else:
             self._queue.append(call)
             if not self._is_flush_due:
                 self._flush_soon()
+        return call
+
+    def send_ahead(self, batch: EventBatch, deadline_s: float, before: Call) -> Call | None:
+        """Begin a call that takes effect only after another. `finish` it only if that one has succeeded.
+
+        Returns None, with nothing done, unless the other call is on its first attempt and has the lane for itself.
+        """
+        last = before.shared
+        if last is None or last.sent is None or last.task is not None or self._queue or self._in_flight != {last}:
+            return None
+        (connection, number), call = last.sent, self._new_call(batch, deadline_s)
+        shared = self._share([call])
+        shared.effort.address, shared.turn = connection.address, self._loop.create_future()
+        self._attempt(shared, connection, (*shared.params(), number))
+        return call
+
+    async def finish(self, call: Call) -> Answer:
+        """Return the results of a call's events once they are known. Raises ClientError."""
+        if call.shared is not None and call.shared.turn is not None and not call.shared.turn.done():
+            call.shared.turn.set_result(None)
         try:
             return await call.done
         except BaseException:
@@ -177,6 +199,20 @@ class Lane:
             del self._calls[call]
             call.shared = None  # A cycle would keep the events until the next garbage collection.
             del call  # It has the error, whose traceback would keep it.
+
+    def drop(self, call: Call) -> None:
+        """End a call without waiting for it."""
+        call.done.cancel()
+        self._leave(call)
+        del self._calls[call]
+
+    def _new_call(self, batch: EventBatch, deadline_s: float) -> Call:
+        call = Call(batch, batch.is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future())
+        self._calls[call] = None
+        if call.ends_s < self._timer_due_s:
+            self._set_timer(call.ends_s)
+        self._waiting_events += batch.count
+        return call
 
     def is_under_way(self, ids: list[str]) -> bool:
         """Whether any of these ids is in a request, of any call, that may have happened."""
@@ -208,12 +244,20 @@ class Lane:
             self._start(calls)
 
     def _start(self, calls: list[Call]) -> None:
+        shared = self._share(calls)
+        self._attempt(shared, self._connections.ready(shared.effort.address), shared.params())
+
+    def _share(self, calls: list[Call]) -> SharedRequest:
         shared = SharedRequest(calls, Effort(self._method, Kind.ONCE, self._router, wants_leader=True), len(calls))
         self._in_flight.add(shared)
         for call in calls:
             self._waiting_events -= call.batch.count
             call.shared = shared
-        if not try_send(self._connections, shared.effort, shared.params, partial(self._first_attempt_ended, shared)):
+        return shared
+
+    def _attempt(self, shared: SharedRequest, connection: Connection | None, params: Sequence[object]) -> None:
+        shared.sent = try_send(connection, shared.effort, params, partial(self._first_attempt_ended, shared))
+        if shared.sent is None:
             shared.task = self._loop.create_task(self._carry(shared, None))
 
     def _first_attempt_ended(self, shared: SharedRequest, ending: Ending) -> None:
@@ -224,11 +268,17 @@ class Lane:
             shared.effort.succeeded()
             self._settle(shared, ending)
             self._end(shared)
-        else:
+        elif shared.turn is None:
             shared.task = self._loop.create_task(self._carry(shared, ending))
+        else:
+            shared.effort.failed_ahead(ending.error if isinstance(ending, RpcResponse) else None)
+            shared.task = self._loop.create_task(self._carry(shared, None))
 
     async def _carry(self, shared: SharedRequest, ending: Ending | None) -> None:
         try:
+            if shared.turn is not None:
+                await shared.turn
+                shared.effort.go_on()
             response = await carry(self._connections, shared.effort, shared.params, ending)
             self._settle(shared, response)
         except Rejected as error:

@@ -62,6 +62,7 @@ _MEANINGS: Final[dict[str, tuple[bool, _Then]]] = {
     "restored": (False, _Then.NEVER),
     "method_not_found": (False, _Then.NEVER),
 }
+_UNHEARD_OF: Final = (True, _Then.ELSEWHERE)
 
 
 class Retry(Struct, frozen=True):
@@ -228,7 +229,7 @@ class Effort:
 
     def refused(self, error: RpcError) -> Decision:
         """The node replied with an error."""
-        is_uncertain, then = _MEANINGS.get(error.code, (True, _Then.ELSEWHERE))
+        is_uncertain, then = _MEANINGS.get(error.code, _UNHEARD_OF)
         self._is_open = False
         self._is_uncertain = self._is_uncertain or is_uncertain
         if error.code != "not_leader" or not self._problem:
@@ -248,6 +249,14 @@ class Effort:
         if then is _Then.SAME_AGAIN:
             return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX))
         return self._elsewhere()
+
+    def failed_ahead(self, error: RpcError | None) -> None:
+        """An attempt that was to follow another request was refused, or lost if there is no error.
+
+        That decides nothing: the other request may be the reason, or a node too old to know of following.
+        """
+        self._is_open = False
+        self._is_uncertain = error is None or _MEANINGS.get(error.code, _UNHEARD_OF)[0]
 
     def not_understood(self, why: str) -> ClientError:
         """The node did it, but this release cannot read the response: asking again would not help."""

@@ -18,7 +18,7 @@ from raftpay.fronts.rpc_calls import Begin, RpcCall, begin_request
 from raftpay.ledger import Access
 from raftpay.log import log_line
 from raftpay.service.callers import LOCAL, NODE, STRANGER, TAKEN_BACK, Caller, current, known_client
-from raftpay.service.calls import FORBIDDEN, OVERLOADED, PROTOCOL
+from raftpay.service.calls import FORBIDDEN, OVERLOADED, PROTOCOL, Call
 from raftpay.wire.repeats import Repeats
 from raftpay.wire.rpc import RpcDecoder, RpcMessage, RpcRequest, encode_error
 from raftpay.wire.sockets import Listener, listen
@@ -66,6 +66,7 @@ class _Connection(asyncio.Protocol):
         self._is_reading = True
         self._is_write_paused = False
         self.lineage: int | None = None
+        self.last_write: Call | None = None
         # It is waiting for its next turn to send much.
         self._is_resting = False
         # An incomplete message has been counted.
@@ -164,6 +165,7 @@ class _Connection(asyncio.Protocol):
         self._is_closing = True
         self._backlog.clear()
         self._drop_responses()
+        self.last_write = None  # A cycle would keep the buffers until the next garbage collection.
         self._front.forget(self)
         if not self.closed.done():
             self.closed.set_result(None)

@@ -11,6 +11,7 @@ import msgspec
 
 from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.ledger.types import Unsigned
 from raftpay.operations import OPERATIONS, Operation, Operations
 from raftpay.service.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, Outlet
 from raftpay.service.requests import CheckedRequest, check_create_accounts, check_create_transfers, word_complaint
@@ -34,12 +35,12 @@ class RpcCall:
     caller: who made it; somebody else may log in on its connection before it is answered.
     """
 
-    __slots__ = ("caller", "is_open", "message_id", "outlet", "size_bytes")
+    __slots__ = ("caller", "is_open", "is_refused", "message_id", "outlet", "size_bytes")
 
     def __init__(self, outlet: RpcOutlet, message_id: int, size_bytes: int = 0) -> None:
         self.outlet, self.caller = outlet, outlet.caller
         self.message_id, self.size_bytes = message_id, size_bytes
-        self.is_open = True
+        self.is_open, self.is_refused = True, False
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         """Send the reply. size_bytes_max: refuse a longer one."""
@@ -55,6 +56,7 @@ class RpcCall:
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
         """Send an error. leader: with not_leader, the client address of the node that leads."""
+        self.is_refused = True
         self.send(encode_error(self.message_id, code, message, leader=leader))
 
     def send(self, response: bytes) -> None:
@@ -88,16 +90,24 @@ def _read(operation: Operation[Any, Any], params: msgspec.Raw) -> object:
 
 
 _bin_decoder: Final = msgspec.msgpack.Decoder(memoryview)
+_follower_decoder: Final = msgspec.msgpack.Decoder(tuple[msgspec.Raw, Unsigned | None])
 # The first bytes of msgpack's bin 8, 16 and 32.
 _BIN: Final = (0xC4, 0xC5, 0xC6)
 
 
 def _read_events(params: msgspec.Raw, check: Callable[[memoryview], CheckedRequest]) -> CheckedRequest:
-    """Check an array of events: inside a bin as our client sends it, or directly, as any msgpack client would."""
     data = memoryview(params)
-    if len(data) < 2 or data[0] != 0x91:
-        raise ProtocolError("params: expected an array of one, [events]")
-    events = data[1:]
+    if len(data) > 1 and data[0] == 0x91:
+        return _check_events(data[1:], check)
+    try:
+        events, after = _follower_decoder.decode(data)
+    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors
+        raise ProtocolError("params: expected [events], or [events, the number of a request]") from error
+    return msgspec.structs.replace(_check_events(memoryview(events), check), after=after)
+
+
+def _check_events(events: memoryview, check: Callable[[memoryview], CheckedRequest]) -> CheckedRequest:
+    """Check an array of events: inside a bin as our client sends it, or directly, as any msgpack client would."""
     try:
         events = _bin_decoder.decode(events) if events[0] in _BIN else events
         count = array_length(events)

@@ -200,13 +200,13 @@ class _Recording:
     def __init__(self, call: Call, begin: Callable[[], None]) -> None:
         self._call, self._begin = call, begin
         self.outlet, self.caller, self.size_bytes = call.outlet, call.caller, call.size_bytes
-        self.is_open = True
+        self.message_id, self.is_open, self.is_refused = call.message_id, True, False
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         self.is_open = False
         self._begin()
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        self.is_open = False
+        self.is_open, self.is_refused = False, True
         # It may have been recorded, but not carried out.
         self._call.refuse(UNAVAILABLE if code == UNKNOWN else code, message, leader=leader)

@@ -53,6 +53,9 @@ class Outlet(Protocol):
     lineage: int | None
     """Of the books that the other end knows; None if it did not say."""
 
+    last_write: "Call | None"
+    """The last of its calls that was queued for the log."""
+
     @property
     def is_full(self) -> bool:
         """Whether so many replies are waiting there that a query should be refused rather than answered."""
@@ -69,6 +72,11 @@ class Call(Protocol):
     def caller(self) -> Caller: ...
 
     @property
+    def message_id(self) -> int:
+        """The client's number for it."""
+        ...
+
+    @property
     def size_bytes(self) -> int:
         """Of its request."""
         ...
@@ -77,6 +85,9 @@ class Call(Protocol):
     def is_open(self) -> bool:
         """Whether it is still waiting for its answer."""
         ...
+
+    @property
+    def is_refused(self) -> bool: ...
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         """Send the reply, or refuse it if it is longer than size_bytes_max."""

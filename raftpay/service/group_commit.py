@@ -34,6 +34,10 @@ _event_count_of: Final = attrgetter("request.event_count")
 ROUND_TRIP_STEP_US: Final = 10_000
 
 STOPPING: Final = "this node is stopping; nothing was written, use another one"
+OUT_OF_TURN: Final = (
+    "the request that this one is to follow has failed, or was not the last write of this connection. Nothing was "
+    "written: send it without `after` once that one has its results"
+)
 CLOSED: Final = (
     "the books are closed: they were restored from a backup, and may lack payments. Nothing was written. An admin "
     "opens them with `raftpay open`"
@@ -191,7 +195,14 @@ class GroupCommit:
                 self._refuse_queue(error)
                 break
             room_bytes = self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
-            self._propose(self._queue.take_batch(self._commit.command_events_max, room_bytes))
+            batch = []
+            for write in self._queue.take_batch(self._commit.command_events_max, room_bytes):
+                if write.request.after is None or write.may_follow:
+                    batch.append(write)
+                else:
+                    write.call.refuse(UNAVAILABLE, OUT_OF_TURN)
+            if batch:
+                self._propose(batch)
         if not self._in_flight:
             self._arm_sweep()
             self._tell_drained()

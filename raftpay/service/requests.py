@@ -66,11 +66,13 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
 
     encoded: the msgpack of a `Request`, size_bytes long, ready to be spliced into a command.
     event_count: how many timestamps it uses, at least 1.
+    after: as in operations.NewTransfers. It is not logged.
     """
 
     encoded: msgspec.Raw
     size_bytes: int
     event_count: int
+    after: int | None = None
 
 
 def check_create_accounts(events: Buffer) -> CheckedRequest:

@@ -25,6 +25,7 @@ class QueuedWrite(Struct, eq=False):
 
     deadline: on the event loop's clock. is_single: answered with a single number rather than one per event.
     turn: how many bytes each waiting connection has been given by the time this request is next.
+    before: the last call of its connection that was queued before it. A connection's requests keep their order.
     """
 
     call: Call
@@ -32,6 +33,16 @@ class QueuedWrite(Struct, eq=False):
     deadline: float
     is_single: bool
     turn: int = 0
+    before: Call | None = None
+
+    @property
+    def may_follow(self) -> bool:
+        """Whether the request that it names as `after` has taken effect, or is ahead of it in this leader's log.
+
+        Ask when it leaves the queue. A leader that steps down refuses all that it has not applied.
+        """
+        before = self.before
+        return before is not None and before.message_id == self.request.after and not before.is_refused
 
 
 class _Line(Struct, gc=False):
@@ -64,6 +75,7 @@ class WriteQueue:
 
     def add(self, write: QueuedWrite) -> None:
         request, outlet = write.request, write.call.outlet
+        write.before, outlet.last_write = outlet.last_write, write.call
         line = self._lines.get(outlet)
         if line is None:
             line = self._lines[outlet] = _Line()

@@ -8,11 +8,13 @@ payers want, told.py checks that they were told the truth, and history.py checks
 import asyncio
 import random
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from typing import Final, Protocol
 
 import msgspec
 
 from raftpay.client import AsyncClient, ClientError, NotCommitted, Rejected
+from raftpay.client.arguments import TRANSFER_EVENTS
 from raftpay.client.routing import GO_ON, Router
 from raftpay.ledger.types import Account, Transfer
 from raftpay.sim.sockets import ConnectedLoop, Sockets
@@ -67,13 +69,19 @@ class Program:
     ) -> None:
         self.rng, self.told, self._trace = rng, told, trace
         self.nodes, self._address, self._sockets = nodes, address, sockets
+        self._transfers = TRANSFER_EVENTS
         self._start()
+
+    def split_lists(self, part_events: int) -> None:
+        """Let its client send lists in parts that are shorter than real ones."""
+        self.client.transfer_creation.kind = self._transfers = replace(TRANSFER_EVENTS, part_events=part_events)
 
     def _start(self) -> None:
         self.loop = ConnectedLoop(self._sockets, self._address, rate=1.0, offset_s=0.0)  # type: ignore[abstract]  # nothing calls the rest of a loop
         self.client = AsyncClient(self.nodes, silence_s_max=SILENCE_S_MAX)
         # The same choices in every run of a seed.
         self.client._router = Router(self.nodes, self.rng)
+        self.client.transfer_creation.kind = self._transfers
         # Payers waiting for the same moment continue together, so that their requests meet.
         self._moments: dict[float, asyncio.Future[None]] = {}
 

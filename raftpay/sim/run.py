@@ -140,6 +140,7 @@ class Simulation:
             # So that enough of them come after the succession.
             spread_s=FAULTS_MAX_S if self.standby.is_used else FAULTS_MIN_S,
         )
+        self.workload.split_lists(run.seed, sockets, self.trace)
         self._fault_rng = random.Random(rng.getrandbits(64))
         if "clock" in run.kinds:
             clocks.begin(self._rng, run.seed, self.members)

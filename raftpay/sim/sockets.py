@@ -15,6 +15,9 @@ from raftpay.sim.loop import NodeLoop, Schedule
 from raftpay.wire.tls import client_name
 
 WAY_S: Final = (0.0002, 0.0015)
+# Responses to the program at this address take so much longer.
+FAR_ADDRESS: Final = "127.0.0.3:1"
+FAR_S: Final = 0.06
 # TCP tries again within this time after a machine is back, and learns that the connection does not exist.
 RETRANSMIT_S: Final = 0.3
 
@@ -148,6 +151,8 @@ class Sockets:
     def carry(self, sender: Socket, act: Callable[..., None], *args: object) -> None:
         """Run it at the far end, after everything that was sent before."""
         arrival_s = self.schedule.moment_s + self._way_s()
+        if sender.peer == FAR_ADDRESS:
+            arrival_s += FAR_S
         sender.arrival_s = arrival_s = max(arrival_s, sender.arrival_s)
         self.schedule.at(arrival_s, act, *args)
 

@@ -23,6 +23,8 @@ class Told:
         # By id; None if it may have happened.
         self._is_made: dict[str, bool | None] = {}
         self._sent: dict[str, tuple[Transfer, str]] = {}
+        # The ids of each call with several transfers, by the first of them.
+        self._lists: dict[str, list[str]] = {}
         self.latest_made: deque[str] = deque(maxlen=5)
         # Another cluster goes on without the latest payments, while this one still answers queries.
         self.is_torn = False
@@ -37,6 +39,8 @@ class Told:
 
     def by_results(self, transfers: Sequence[Transfer], outcomes: Outcomes[CreateTransferResult]) -> None:
         """Each transfer has its result."""
+        if len(transfers) > 1:
+            self._lists[transfers[0].id] = [transfer.id for transfer in transfers]
         for transfer, outcome in zip(transfers, outcomes, strict=True):
             self._note(transfer, outcome.is_ok, outcome.result.name)
             if outcome.is_ok:
@@ -69,3 +73,7 @@ class Told:
                     "what the payer was told last is true",
                     f"of {transfer} he was told {words!r}; the books have {found}",
                 )
+        for ids in self._lists.values():
+            times = [found.timestamp for found in ledger.lookup_transfers(ids) if found is not None]
+            if times != sorted(times):
+                raise self._trace.violated("a list keeps its order", f"those made of {ids} have the times {times}")

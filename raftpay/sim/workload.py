@@ -5,6 +5,7 @@ clients.py decides who asks, and how. Called by run.py.
 """
 
 import random
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -13,7 +14,7 @@ from raftpay.sim.acts import Acts
 from raftpay.sim.clients import Operation, Payer, Program
 from raftpay.sim.loop import Schedule
 from raftpay.sim.questions import Questions
-from raftpay.sim.sockets import Sockets
+from raftpay.sim.sockets import FAR_ADDRESS, Sockets
 from raftpay.sim.told import Told
 from raftpay.sim.trace import Trace
 
@@ -27,6 +28,10 @@ RESTARTS: Final = (0, 0, 1, 4)
 BEATS_S: Final = (0.001, 0.08, 0.2)
 # How many transfers some requests have: with the most, an entry takes long on a narrow link.
 BATCHES: Final = (2, 4, 40)
+# In this share of runs, clients send lists in parts of so many transfers. The longest chain fits into one.
+SPLITTING: Final = 0.12
+PART_EVENTS: Final = 4
+LIST_PARTS: Final = 8
 # Payers hurry, as if only this share of the remaining time were usable: there are faults.
 HURRY: Final = 0.4
 
@@ -83,6 +88,18 @@ class Workload:
     @property
     def is_done(self) -> bool:
         return self.busy == 0 and (self.left <= 0 or self.is_closed)
+
+    def split_lists(self, seed: int, sockets: Sockets, trace: Trace) -> None:
+        """In some runs. Drawn separately, so that the others stay the same."""
+        dice = random.Random(f"parts {seed}")
+        if dice.random() >= SPLITTING:
+            return
+        for program in self._programs:
+            program.split_lists(PART_EVENTS)
+        far = Program(FAR_ADDRESS, self._programs[0].nodes, dice, sockets=sockets, told=self.told, trace=trace)
+        far.split_lists(1)
+        self._programs.append(far)
+        self._payers.append(Payer(far, _Lists(self, self._single)))
 
     def start(self) -> None:
         first, *others = self._payers
@@ -192,3 +209,28 @@ class Workload:
         self.busy -= 1
         if operation.pending and is_made:
             self._pendings.append(operation.pending)
+
+
+class _Lists:
+    """The work of a far payer who sends list after list, so that every fault meets some parts on their way.
+
+    They come on top of the workload's requests. draw: makes a transfer.
+    """
+
+    def __init__(self, workload: Workload, draw: Callable[[], Transfer]) -> None:
+        self._workload, self._draw = workload, draw
+
+    def next_operation(self) -> Operation | None:
+        if self._workload.left <= 0 or self._workload.is_closed:
+            return None
+        self._workload.busy += 1
+        return Operation([self._draw() for _ in range(LIST_PARTS)])
+
+    def note_answer(self, operation: Operation, *, is_made: bool) -> None:
+        self._workload.busy -= 1
+
+    def next_beat_s(self) -> float:
+        return self._workload.schedule.now_s
+
+    def note_loss(self, program: Program) -> None:
+        self._workload.note_loss(program)

@@ -165,7 +165,7 @@ class Peer:
             return
         params = msgspec.msgpack.decode(request.params)
         if request.method in _EVENTS:
-            params = [_EVENTS[request.method][0].decode(params[0])]
+            params = [_EVENTS[request.method][0].decode(params[0]), *params[1:]]
         arrival = Arrival(request.method, params, request.message_id, transport, self)
         self.arrivals.append(arrival)
         action = self.script.popleft() if self.script else self.usual

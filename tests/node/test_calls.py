@@ -24,6 +24,7 @@ class Collected:
     is_full = False
     in_flight = 1
     lineage: int | None = None
+    last_write = None
 
     def __init__(self, caller: Caller = LOCAL) -> None:
         self.caller = caller

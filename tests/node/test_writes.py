@@ -199,8 +199,8 @@ def test_a_malformed_write_is_refused_with_its_field_and_nothing_is_logged(run_c
         ("create_transfers", ([],), "events: found none, expected at least one"),
         ("create_transfers", ("x",), "events: expected a msgpack array, found byte 0xa1"),
         ("create_transfers", (b"",), "events: expected a msgpack array, found nothing"),
-        ("create_transfers", (), "params: expected an array of one, [events]"),
-        ("create_transfers", ([], []), "params: expected an array of one, [events]"),
+        ("create_transfers", (), "params: expected [events], or [events, the number of a request]"),
+        ("create_transfers", ([], []), "params: expected [events], or [events, the number of a request]"),
         ("create_accounts", ([["a"]],), "events[0]: expected array of at least length 2, found 1"),
         ("operate", (1,), "params: expected array of at least length 2, found 1"),
         ("operate", (1, 2), "account_id: expected str, found int"),
@@ -418,5 +418,43 @@ def test_a_new_leader_sweeps_what_fell_due_under_the_old_one(run_cluster: RunClu
                 await until(
                     lambda node=node: node.replica.ledger.transfer_count == 1 and node.replica.ledger.pending_count == 0
                 )
+
+    run_scenario(scenario)
+
+
+def test_a_request_follows_one_that_is_waiting_or_answered(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            client = await cluster.client(await cluster.leader())
+            await client.create_accounts("alice", "bob")
+
+            with client.held_back():
+                first = client.send_transfers(payment("t1"))
+                second = client.send("create_transfers", [payment("t2")], first)
+            answers = [await client.result(first), await client.result(second)]
+            answers.append(await client.call("create_transfers", [payment("t3")], second))
+
+            assert [results for _, results in answers] == [bytes([CREATED])] * 3
+            assert answers == sorted(answers)
+
+    run_scenario(scenario)
+
+
+def test_nothing_follows_a_refused_request_or_one_of_another_connection(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            leader = await cluster.leader()
+            client, other = await cluster.client(leader), await cluster.client(leader)
+            await client.create_accounts("alice", "bob")
+
+            with client.held_back():
+                first = client.send("create_transfers", [["t1", "alice", "bob", "much"]])
+                second = client.send("create_transfers", [payment("t2")], first)
+                third = client.send("create_transfers", [payment("t3")], second)
+            refusals = [await client.refusal_of(number) for number in (first, second, third)]
+            refusals.append(await other.refusal("create_transfers", [payment("t4")], 1))
+
+            assert [code for code, _ in refusals] == ["invalid", *["unavailable"] * 3]
+            assert leader.replica.ledger.transfer_count == 0
 
     run_scenario(scenario)

@@ -1,4 +1,4 @@
-"""Removals: what the client library says of a transfer that ended without an answer."""
+"""Removals: what the client library says of a transfer that ended without an answer, and the order of a list."""
 
 from typing import Final
 
@@ -24,5 +24,11 @@ REMOVALS: Final = (
         "a program that was started again does not say that the one before may have sent it",
         (Edit("if not (sent_before or is_under_way or", "if not (is_under_way or"),),
         faults=("partition", "exile"),
+    ),
+    Removal(
+        "parts-wait",
+        "order",
+        "a client sends a part of a list again before the one before has its results",
+        (Edit("await shared.turn", "pass"),),
     ),
 )

@@ -224,4 +224,10 @@ OUT_OF_REACH: Final = (
         "it has to come within the tick in which a lost disk is back, and not replaced yet in the configuration",
         ("tests/raft/test_membership_rules.py::test_a_removal_does_not_count_on_a_disk_that_has_just_been_replaced",),
     ),
+    OutOfReach(
+        "order",
+        "a leader takes no part of a list if it has refused the one before",
+        "what made it refuse one has to end before the next arrives",
+        ("tests/node/test_writes.py::test_nothing_follows_a_refused_request_or_one_of_another_connection",),
+    ),
 )
