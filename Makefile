@@ -68,7 +68,7 @@ fuzz: .venv
 sanitize: .venv
 	rm -rf .venv-sanitize && mkdir .venv-sanitize
 	cp -r raftpay tests pyproject.toml hatch_build.py .venv-sanitize && rm -f .venv-sanitize/raftpay/native/*.so
-	cd .venv-sanitize && CFLAGS="-g -O1 -fsanitize=address,undefined -fno-sanitize-recover=all -DRAFTPAY_HASH_MASK=0xFFFFF" ../$(BIN)/python hatch_build.py
+	cd .venv-sanitize && CFLAGS="-g -O1 -UNDEBUG -fsanitize=address,undefined -fno-sanitize-recover=all -DRAFTPAY_HASH_MASK=0xFFFFF" ../$(BIN)/python hatch_build.py
 	cd .venv-sanitize && export LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libubsan.so)" \
 		ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc && \
 		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q tests/ledger

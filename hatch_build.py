@@ -65,8 +65,9 @@ def compiled(source: Path) -> Path | None:
         translated, made = Path(folder, "module.c"), Path(folder, module.name)
         # Without the folders of this machine's Python.
         compiler = [word for word in shlex.split(sysconfig.get_config_var("LDSHARED")) if "-rpath," not in word]
-        flags = ["-O3", "-fPIC", "-I", sysconfig.get_path("include"), *shlex.split(os.environ.get("CFLAGS", ""))]
-        flags.append(f"-DRAFTPAY_SOURCE={crc32(source.read_bytes())}")
+        # NDEBUG removes the asserts in Python's C headers, not ours.
+        flags = ["-O3", "-fPIC", "-DNDEBUG", "-I", sysconfig.get_path("include")]
+        flags += [f"-DRAFTPAY_SOURCE={crc32(source.read_bytes())}", *shlex.split(os.environ.get("CFLAGS", ""))]
         try:
             for command in (
                 [sys.executable, "-m", "cython", "-3", str(source), "-o", str(translated)],
