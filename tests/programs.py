@@ -1,6 +1,7 @@
 """`python -m tests.programs FOLDER`: programs that the tests need and that are no Python packages, from conda-forge."""
 
 import asyncio
+import os
 import sys
 from pathlib import Path
 
@@ -16,3 +17,5 @@ async def fetch(folder: Path) -> None:
 
 if __name__ == "__main__":
     asyncio.run(fetch(Path(sys.argv[1])))
+    # A thread of rattler may still use the interpreter, and then crashes while that is shut down.
+    os._exit(0)
