@@ -43,11 +43,13 @@ cdef extern from *:
     #define RAFTPAY_HASH_MASK -1
     #endif
     #define raftpay_hash(text, size) (raftpay_full_hash(text, size) & RAFTPAY_HASH_MASK)
+    /* Without the empty asm, GCC drops calls of functions that do nothing but prefetch. */
+    #define raftpay_prefetch(place) do { __builtin_prefetch(place); __asm__ volatile(""); } while (0)
     """
     const uint32_t RAFTPAY_SOURCE
     Py_hash_t hash_of "raftpay_hash" (const void *text, Py_ssize_t size) noexcept
     # Starts loading memory that is needed a few steps later. Waiting for it is most of the cost of a large ledger.
-    void prefetch "__builtin_prefetch" (const void *place) noexcept
+    void prefetch "raftpay_prefetch" (const void *place) noexcept
     # Sums of balances can exceed 64 bits.
     ctypedef long long wide "__int128"
 
@@ -68,6 +70,8 @@ cdef enum:
     CHECKPOINT_ROWS = 32
     # How many transfers ahead memory is loaded.
     AHEAD = 12
+    # The names of so few accounts stay in the processor's cache.
+    CACHED_NAMES = 16384
     # Bits of the guards of an account (ledger/accounts.py).
     LIMITS_DEBITS = 2
     LIMITS_CREDITS = 4
@@ -489,13 +493,20 @@ cdef class Names(RowTable):
 
     cdef inline void prefetch(self, uint64 fingerprint, int step) noexcept:
         """Loads what `row_of` will read, in three steps: each says where the next one is."""
-        cdef Slot *slot = self.slot(fingerprint)
+        cdef uint64 place = fingerprint
         if step == 0:
-            prefetch(slot)
-        elif slot.number and step == 1:
-            prefetch(self._texts._ends.data.as_longlongs + slot.number - 1)
-        elif slot.number:
-            prefetch(self._texts.at(slot.number - 1))
+            prefetch(self.slot(place))
+            prefetch(self.slot(place + 3))
+            return
+        while self.slot(place).number and self.slot(place).fingerprint != fingerprint:
+            place += 1
+        cdef int64 row = self.slot(place).number - 1
+        if row > 0 and step == 1:
+            prefetch(self._texts._ends.data.as_longlongs + row - 1)
+            prefetch(self._texts._ends.data.as_longlongs + row)
+        elif row > 0:
+            prefetch(self._texts.at(row))
+            prefetch(self._texts.at(row + 1))
 
     cdef inline int32_t row_of(self, uint64 fingerprint, const void *text, Py_ssize_t size) noexcept:
         """-1 for an unknown account."""
@@ -908,7 +919,7 @@ cdef class PlainCommand:
         cdef int step
         names.update(accounts.ids)
         for place in range(self._count):
-            if place + AHEAD < self._count:
+            if place + AHEAD < self._count and names._count > CACHED_NAMES:
                 for step in range(3):
                     event = &self._transfers[place + AHEAD - step * (AHEAD // 3)]
                     names.prefetch(event.debit_fingerprint, step)
