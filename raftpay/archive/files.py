@@ -4,6 +4,8 @@ import hashlib
 from collections.abc import Iterable
 from typing import Final
 
+from crc32c import crc32c
+
 from raftpay.errors import CorruptionError
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
@@ -14,17 +16,23 @@ _PART_BYTES: Final = 1 << 20
 
 
 def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
-    """Replace the file of that name by one with these parts, which are gone through twice.
+    """Replace the file of that name by one with these parts.
 
     Raises as `write_file`, and CorruptionError where the file is not what was written.
     """
-    yield from write_file(disk, name, parts)
+    written: list[tuple[int, int]] = []
+
+    def noted(part: bytes) -> bytes:
+        written.append((len(part), crc32c(part)))
+        return part
+
+    yield from write_file(disk, name, map(noted, parts))
     file, offset = disk.open(name), 0
     try:
-        for part in parts:
-            if file.pread(len(part), offset) != part:
+        for size, crc in written:
+            if crc32c(file.pread(size, offset)) != crc:
                 raise CorruptionError(f"{name}: what is read back is not what was written, behind byte {offset}")
-            offset += len(part)
+            offset += size
             yield
         if file.size() != offset:
             raise CorruptionError(f"{name}: {offset} bytes were written, {file.size()} are there")

@@ -133,6 +133,23 @@ def packed_deltas(const Cell[::1] cells not None):
     return packed
 
 
+def put_cells(const int64[::1] cells not None, uint8_t[:, ::1] rows not None, Py_ssize_t offset, int width):
+    """As archive.lookup.put_cells."""
+    assert rows.shape[0] == len(cells) and 0 < width <= 8 and 0 <= offset <= rows.shape[1] - width
+    cdef Py_ssize_t row
+    cdef uint8_t *to
+    cdef const uint8_t *cell
+    with nogil:
+        for row in range(cells.shape[0]):
+            to, cell = &rows[row, offset], <const uint8_t *>&cells[row]
+            # Copies of a fixed size are single instructions. They may overlap.
+            if width >= 4:
+                memcpy(to, cell, 4)
+                memcpy(to + width - 4, cell + width - 4, 4)
+            else:
+                to[0], to[width // 2], to[width - 1] = cell[0], cell[width // 2], cell[width - 1]
+
+
 def replay(
     const uint32_t[::1] entries not None,
     const int64[::1] starts not None,

@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftpay import native
-from raftpay.archive.ids import IdIndex, Key, Run, merged, run_of
+from raftpay.archive.ids import IdIndex, Key, Run, merged, order_of, run_of
 from raftpay.archive.pages import CONTENT_BYTES, PAGE_BYTES, Paged, PageDamagedError, PagedFile
 from raftpay.archive.runs import covering, encode_run, read_run, run_name
 from raftpay.errors import CorruptionError
@@ -253,3 +253,12 @@ def test_a_page_of_another_file_in_the_same_place_is_not_believed() -> None:
     assert file.read(4, 0) == b"ours"
     with pytest.raises(PageDamagedError, match=f"a/b: the page at byte {PAGE_BYTES} is corrupt"):
         file.read(PAGE_BYTES, CONTENT_BYTES)
+
+
+@settings(STEADY, max_examples=200)
+@given(st.lists(st.integers(0, 2**64 - 1) | st.integers(2**63, 2**63 + 40), max_size=20))
+def test_fingerprints_are_ordered_even_if_they_differ_only_in_their_lowest_bits(fingerprints: list[int]) -> None:
+    order = order_of(np.array(fingerprints, np.uint64)).tolist()
+
+    assert sorted(order) == [*range(len(fingerprints))]
+    assert [fingerprints[place] for place in order] == sorted(fingerprints)

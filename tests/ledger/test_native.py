@@ -10,6 +10,7 @@ import pytest
 
 from raftpay import native
 from raftpay.archive.ids import IdIndex, Key, Run, run_of
+from raftpay.archive.lookup import put_cells
 from raftpay.archive.parquet_file import packed_deltas
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.ledger.id_rows import id_rows
@@ -99,6 +100,32 @@ def test_texts_of_any_length_are_encoded_alike() -> None:
 
     for first, last in ((0, 0), (0, 1), (3, 18), (3, 19), (0, len(texts))):
         assert joined_texts([texts]).as_msgpack(first, last) == msgspec.msgpack.encode(texts[first:last])
+
+
+@pytest.mark.parametrize("width", range(1, 9))
+def test_cells_of_any_width_are_put_into_rows_alike(width: int) -> None:
+    cells = np.frombuffer(Random(width).randbytes(80), "<i8")
+    for offset in range(12 - width):
+        compiled, expected = np.ones((10, 11), np.uint8), np.ones((10, 11), np.uint8)
+
+        native.sealing.put_cells(cells, compiled, offset, width)
+        put_cells(cells, expected, offset, width)
+
+        assert compiled.tolist() == expected.tolist()
+
+
+def test_each_of_many_accounts_is_found_and_no_other() -> None:
+    """From so many on, their names are loaded ahead."""
+    ledger, names = Ledger(), [f"a{number}" for number in range(20_000)]
+    ledger.apply(Command(1, [CreateAccounts([Account(name, "EUR") for name in ("bank", *names)])]))
+    paid = [Transfer(name, "bank", name, amount) for amount, name in enumerate(names, 1)]
+    unknown = [Transfer(f"x{name}", "bank", f"x{name}", 1) for name in names[:100]]
+
+    for events in (paid, unknown):
+        ledger.apply(read_command(logged(Command(ledger.time + 1, [CreateTransfers(events)]))))
+
+    assert [found.credits_posted for found in ledger.lookup_accounts(names)] == [one.amount for one in paid]
+    assert ledger.transfer_count == len(paid)
 
 
 def test_ids_of_any_length_have_the_same_fingerprints() -> None:

@@ -1,0 +1,20 @@
+"""A file of the archive counts only if it reads back as it was written."""
+
+from pathlib import Path
+
+import pytest
+
+from raftpay.archive.files import publish
+from raftpay.errors import CorruptionError
+from raftpay.storage.disk import RealDisk
+from raftpay.storage.files import finish
+
+
+@pytest.mark.parametrize("found", [b"onetwo!", b"onetw", b"onetw0", b"twoone"])
+def test_a_file_that_reads_back_differently_is_corrupt(tmp_path: Path, found: bytes) -> None:
+    class Lying(RealDisk):
+        def rename(self, old: str, new: str) -> None:
+            (tmp_path / new).write_bytes(found)
+
+    with pytest.raises(CorruptionError, match="written"):
+        finish(publish(Lying(tmp_path), "file", iter([b"one", b"two"])))
