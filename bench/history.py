@@ -155,16 +155,22 @@ def applied_index(cluster: LocalCluster) -> int:
     return cluster.wait_answer(cluster.wait_leader()).applied_index
 
 
+def pay_until_snapshot(cluster: LocalCluster, name: str, paid: Paid) -> int:
+    """Returns how many transfers it took."""
+    before, count = cluster.wait_answer(name).snapshot_index, paid.count
+    while cluster.wait_answer(name).snapshot_index == before:
+        run_load(pay_more(cluster.addresses, paid, 1))
+        time.sleep(SNAPSHOT_S)
+    return paid.count - count
+
+
 def measure_restarts(cluster: LocalCluster, paid: Paid, figures: dict[str, object]) -> None:
     """The killed node has much to apply again: it is killed when nearly all is written that makes a snapshot due."""
     name = follower_of(cluster)
-    before = cluster.wait_answer(name).snapshot_index
-    while (snapshot_index := cluster.wait_answer(name).snapshot_index) == before:
-        run_load(pay_more(cluster.addresses, paid, 1))
-        time.sleep(SNAPSHOT_S)
-    transfer_bytes = len(msgspec.msgpack.encode(paid.samples["last"])) / BATCH_EVENTS_MAX
-    count = int(BEHIND_SNAPSHOT * cluster.config.snapshot.log_bytes_max / transfer_bytes)
-    run_load(pay_more(cluster.addresses, paid, count))
+    # It takes two until they come at even distances.
+    *_, distance = (pay_until_snapshot(cluster, name, paid) for _ in range(3))
+    snapshot_index = cluster.wait_answer(name).snapshot_index
+    run_load(pay_more(cluster.addresses, paid, int(BEHIND_SNAPSHOT * distance)))
     time.sleep(REST_S)
     assert cluster.wait_answer(name).snapshot_index == snapshot_index, "too little is left to apply again"
     index = applied_index(cluster)

@@ -86,6 +86,9 @@ class LedgerImage:
         accounts, transfers, pendings = books.accounts, books.transfers, books.pendings
         self._columns = accounts
         self._first_slot = pendings.first_slot
+        # Sealed blocks wait for later commands to free them. Unless a pending transfer stays, they leave nothing.
+        sealed = transfers.blocks[: window.cuts[0].block - transfers.dropped_blocks]
+        left_out = next((place for place, block in enumerate(sealed) if block.pending_rows), len(sealed))
         self._head = Head(
             version=IMAGE_VERSION if books.access else IMAGE_VERSION - 1,
             sizes=structs.astuple(window.sizes),
@@ -98,7 +101,7 @@ class LedgerImage:
             accounts=len(accounts),
             movements=len(transfers),
             failed=transfers.failed_count,
-            dropped_blocks=transfers.dropped_blocks,
+            dropped_blocks=transfers.dropped_blocks + left_out,
             pendings=len(pendings.statuses),
             cuts=[CutHead(c.number, c.block, c.row, c.failed, c.accounts, c.time) for c in window.cuts],
             fold=fold,
@@ -110,7 +113,7 @@ class LedgerImage:
         self._access = [*books.access.values()]
         self._reversed_amounts = transfers.reversed_amounts.shared_parts()
         self._remains = transfers.remains.parts()
-        self._blocks = transfers.blocks[:]
+        self._blocks = transfers.blocks[left_out:]
         self._opening = window.cuts[0].balances
         self._buffers = buffers
         self._limits_and_balances = buffers.lend((accounts.limits, *accounts.balance_columns()))

@@ -8,6 +8,7 @@ without comparing indexes (1022), acknowledges what it could not load (1023), an
 
 import logging
 from collections.abc import Callable
+from typing import Final
 
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.raft.compaction import Compaction
@@ -19,6 +20,9 @@ from raftpay.storage.records import cluster_hash
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, Written
 
 logger = logging.getLogger("raftpay.raft")
+
+# Of log_bytes_max.
+EARLY_SHARE: Final = 2 / 3
 
 
 class Snapshots:
@@ -44,6 +48,7 @@ class Snapshots:
         self._retry_bytes = 0
         # The log was too short for a snapshot when so much was applied.
         self._short_index = 0
+        self._has_shrunk = False
         # A snapshot, or the log after it, is corrupt: take the next one at once; after a full disk, a while later.
         self.is_wanted = False
         self.not_before_s = float("-inf")
@@ -67,17 +72,23 @@ class Snapshots:
     def tick(self, applied_index: int, now_s: float) -> None:
         """Take a snapshot if it is due, and compact the log past the verified one."""
         self.compaction.tick(now_s)
-        if applied_index == self._short_index and not self.is_wanted:
+        has_shrunk, self._has_shrunk = self._has_shrunk, False
+        if applied_index == self._short_index and not self.is_wanted and not has_shrunk:
             return
         newest = self.store.newest
         index, size = (0, 0) if newest is None else (newest.index, newest.size_bytes)
         if self.is_writing or applied_index <= max(1, index):
             return
         length = self.log_bytes
-        if length > max(self.options.log_bytes_max, size // 2, self._retry_bytes) or self.is_due(now_s):
+        limit = self.options.log_bytes_max * (EARLY_SHARE if has_shrunk else 1)
+        if length > max(limit, size // 2, self._retry_bytes) or self.is_due(now_s):
             self._make(applied_index, length)
         else:
             self._short_index = applied_index
+
+    def note_shrunk(self) -> None:
+        """The state has just become smaller: a snapshot that is nearly due costs less now than later."""
+        self._has_shrunk = True
 
     def is_due(self, now_s: float) -> bool:
         """Whether one must be taken whatever the length of the log."""

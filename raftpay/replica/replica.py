@@ -118,6 +118,8 @@ class Replica:
         self.machine.on_sample = raft.notes.books.sampled
         self.sealing = Sealing(self.ledger, self.archive, self.background, loop.time)
         self.machine.on_applied = self.sealing.look
+        assert raft.snapshots is not None
+        self.sealing.on_dropped = raft.snapshots.note_shrunk
 
     def _failed(self, failure: "asyncio.Future[Exception]") -> None:
         if not failure.cancelled():

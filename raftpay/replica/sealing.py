@@ -28,7 +28,8 @@ _DISTANCE_S_MAX: Final = 0.15
 class Sealing:
     """Seals one node's history. clock: seconds, of the node's event loop.
 
-    on_behind: called with the seconds for which no more rows should come.
+    on_behind: called with the seconds for which no more rows should come. on_dropped: called when sealed rows
+        have left the ledger.
     """
 
     def __init__(self, ledger: Ledger, archive: Archive, background: Background, clock: Callable[[], float]) -> None:
@@ -36,6 +37,7 @@ class Sealing:
         self._is_busy = False
         self._retry_at_s = 0.0
         self.on_behind: Callable[[float], None] = lambda seconds: None
+        self.on_dropped: Callable[[], None] = lambda: None
         # As of the last block: how much was unsealed, and when more could come.
         self._unsealed = self._block_s = 0.0
 
@@ -83,4 +85,5 @@ class Sealing:
         # A snapshot may have taken the ledger past it meanwhile.
         if any(known.number == segment.number for known in self._ledger.segments()):
             self._ledger.drop_before(segment.number + 1)
+            self.on_dropped()
         self.look()

@@ -803,3 +803,20 @@ def test_many_small_entries_make_a_snapshot_due_before_their_bytes_do(
     snapshots = lab.members["n1"].snapshots
     assert snapshots is not None
     assert (snapshots.index > 0) == is_taken
+
+
+@pytest.mark.parametrize(("entries", "is_taken"), [(4, False), (12, True)])
+def test_a_snapshot_that_is_nearly_due_is_taken_when_the_state_has_shrunk(
+    clock: Clock, entries: int, *, is_taken: bool
+) -> None:
+    lab = Lab(clock, snapshots=SnapshotOptions(log_bytes_max=180_000, entry_bytes=10_000))
+    lab.elect("n1")
+    write(lab, entries)
+    snapshots = lab.members["n1"].snapshots
+    assert snapshots is not None
+    assert snapshots.index == 0
+
+    snapshots.note_shrunk()
+    write(lab, 1)
+
+    assert (snapshots.index > 0) == is_taken
