@@ -106,7 +106,7 @@ class _CountedFile:
     def __init__(self, background: Background, file: DiskFile) -> None:
         self._background, self._file = background, file
         self.name = file.name
-        self.size, self.close = file.size, file.close
+        self.size, self.close, self.begin_flush = file.size, file.close, file.begin_flush
         self.pwrite, self.preallocate, self.truncate, self.fdatasync = (
             file.pwrite,
             file.preallocate,

@@ -49,6 +49,9 @@ class DiskFile(Protocol):
     def preallocate(self, size: int) -> None:
         """Make the file at least size bytes long, all of it allocated on disk; new parts read as zeros."""
 
+    def begin_flush(self, size: int, offset: int) -> None:
+        """Let the disk begin with what was written there. Promises nothing; may block while the disk is busy."""
+
     def fdatasync(self) -> None: ...
 
     def truncate(self, size: int) -> None: ...
@@ -171,6 +174,11 @@ class RealFile:
             os.posix_fallocate(self._fd, 0, size)
         except OSError as error:
             raise storage_error(error, f"allocating {size} bytes for {self.name}") from error
+
+    def begin_flush(self, size: int, offset: int) -> None:
+        # Linux starts to write dirty pages, and keeps them. An error of that is told to the next fdatasync.
+        with suppress(OSError, AttributeError):
+            os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
 
     def fdatasync(self) -> None:
         try:

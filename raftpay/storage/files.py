@@ -14,6 +14,8 @@ from raftpay.storage.disk import Disk
 from raftpay.storage.reserve import give_up
 
 _PART_BYTES: Final = 1 << 20
+# Such parts go to the disk while the next is made. All at the end would hold up the journal's fsyncs.
+_FLUSHED_BYTES_MIN: Final = 128 * 1024
 
 
 def temporary_name(name: str) -> str:
@@ -58,6 +60,8 @@ def _write_temporary(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
     try:
         for part in parts:
             file.pwrite(part, offset)
+            if len(part) >= _FLUSHED_BYTES_MIN:
+                file.begin_flush(len(part), offset)
             offset += len(part)
             yield
         file.fdatasync()

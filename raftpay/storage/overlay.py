@@ -42,6 +42,9 @@ class OverlayFile:
             written.extend(bytes(offset - len(written)))
         written[offset : offset + len(data)] = data
 
+    def begin_flush(self, size: int, offset: int) -> None:
+        """Nothing goes to a disk."""
+
     def preallocate(self, size: int) -> None:
         written = self._whole()
         written.extend(bytes(max(0, size - len(written))))

@@ -198,6 +198,9 @@ class SimFile:
         else:
             inode.write(data, offset)
 
+    def begin_flush(self, size: int, offset: int) -> None:
+        """Anything that was written may reach this disk early anyway."""
+
     def preallocate(self, size: int) -> None:
         self._check_alive()
         self._disk.check_step()
