@@ -164,6 +164,11 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
             self.spent_s = 0.0
         self.after_turn()
 
+    @property
+    def busy_s(self) -> float:
+        """How long it takes until the next iteration can begin."""
+        return max(0.0, self._busy_until_s - self._schedule.now_s)
+
     def pause(self) -> None:
         self.is_paused = True
 

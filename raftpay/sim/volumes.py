@@ -122,6 +122,10 @@ class Volumes:
         for member, volume, rng in self._copies:
             knowing = next((other for other in self._members if self._knows(other, member, volume)), None)
             if knowing is not None and self._is_sound(member) and self._churn.may_lose(member.name):
+                # Faults that are still armed would silence it, or end it before it has saved what it knows.
+                assert knowing.life is not None
+                knowing.life.loop.stalls = None
+                knowing.disk.interrupt(0, None)
                 self._put_in(member, volume)
                 self._look(member, knowing, self._schedule.now_s + NOTICED_S, is_killed=rng.random() < 0.5)
                 return
@@ -134,6 +138,8 @@ class Volumes:
         life, leader = other.life, leader_of(self._members)
         if other is member or leader is None or life is None or not life.is_open or life.raft.leader != leader.name:
             return False
+        if life.loop.busy_s > LOOK_S:
+            return False  # A stall outlasts the end of the faults, and a stalled node tells nobody.
         # A disk that was replaced since then counts as another incarnation everywhere.
         is_same = is_counted(life.raft.members, member.name, volume.incarnation)
         assert isinstance(life.raft, WatchedRaft)

@@ -266,3 +266,14 @@ def test_different_seeds_give_different_runs() -> None:
     digests = {simulate(Plan(seed, requests=50)).trace_digest for seed in range(3)}
 
     assert len(digests) == 3
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        pytest.param(Plan(120108019, only=(2, 7, 8, 10, 20, 21)), id="it was stalled"),
+        pytest.param(Plan(120108382, requests=50, only=(7, 13, 14)), id="it died while saving what it knew"),
+    ],
+)
+def test_an_older_copy_is_put_back_only_if_the_node_that_knows_can_tell(run: Plan) -> None:
+    assert simulate(run).violation == ""
