@@ -86,9 +86,7 @@ class LedgerImage:
         accounts, transfers, pendings = books.accounts, books.transfers, books.pendings
         self._columns = accounts
         self._first_slot = pendings.first_slot
-        # Sealed blocks wait for later commands to free them. Unless a pending transfer stays, they leave nothing.
-        sealed = transfers.blocks[: window.cuts[0].block - transfers.dropped_blocks]
-        left_out = next((place for place, block in enumerate(sealed) if block.pending_rows), len(sealed))
+        left_out = window.count_needless_blocks()
         self._head = Head(
             version=IMAGE_VERSION if books.access else IMAGE_VERSION - 1,
             sizes=structs.astuple(window.sizes),

@@ -486,20 +486,22 @@ def test_an_image_stays_as_it_was_however_many_cuts_are_dropped_while_it_is_writ
     assert b"".join(image.chunks()) == before
 
 
-@pytest.mark.parametrize("flags", [0, PENDING])
-def test_an_image_leaves_out_sealed_blocks_up_to_one_with_a_pending_transfer(flags: int) -> None:
+@pytest.mark.parametrize("is_open", [False, True])
+def test_an_image_leaves_out_sealed_blocks_up_to_one_with_an_open_pending_transfer(*, is_open: bool) -> None:
     pair = Pair()
     pair.send(Transfer("failed", "nobody", "b", 1))
     pair.fill("first", 10)
-    pair.send(Transfer("hold", "a", "b", 5, flags=flags))
+    pair.send(Transfer("hold", "a", "b", 5, flags=PENDING))
+    if not is_open:
+        pair.send(Transfer("void", "", "", None, flags=VOID, target_id="hold"))
     pair.fill("later", 20)
     assert pair.sealed.segments == 1
     assert not pair.is_forgotten("first0")
 
     pair.dropping.load(list(pair.dropping.image().chunks()))()
 
-    assert (pair.is_forgotten("first0"), pair.is_forgotten("later0")) == (True, not flags)
+    assert (pair.is_forgotten("first0"), pair.is_forgotten("later0")) == (True, not is_open)
     again = [Transfer(id_, "a", "b", 1) for id_ in ("first0", "later19", "failed")]
     assert pair.send(*again) == [result("exists"), result("exists"), result("id_already_failed")]
     posted = pair.send(Transfer("post", "", "", None, flags=POST, target_id="hold"))
-    assert posted == [result("created" if flags else "pending_transfer_not_pending")]
+    assert posted == [result("created" if is_open else "pending_transfer_already_voided")]
