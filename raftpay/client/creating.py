@@ -79,7 +79,7 @@ class Creation(Generic[Event, ResultKind]):
         ) from error
 
     async def _send_in_parts(self, lane: Lane, batches: list[EventBatch], deadline_s: float) -> list[Answer]:
-        """In their order, because events may build on earlier ones; two at a time where the lane can keep it.
+        """In their order, because events may build on earlier ones; two at a time where the lane can keep that.
 
         The first goes alone: if it fails, the error is true of the whole list.
         """

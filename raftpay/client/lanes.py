@@ -205,6 +205,7 @@ class Lane:
         call.done.cancel()
         self._leave(call)
         del self._calls[call]
+        call.shared = None
 
     def _new_call(self, batch: EventBatch, deadline_s: float) -> Call:
         call = Call(batch, batch.is_alone, deadline_s, self._loop.time() + deadline_s, self._loop.create_future())

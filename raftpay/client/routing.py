@@ -253,7 +253,7 @@ class Effort:
     def failed_ahead(self, error: RpcError | None) -> None:
         """An attempt that was to follow another request was refused, or lost if there is no error.
 
-        That decides nothing: the other request may be the reason, or a node too old to know of following.
+        That decides nothing: the other request may be the reason, or a node too old to know `after`.
         """
         self._is_open = False
         self._is_uncertain = error is None or _MEANINGS.get(error.code, _UNHEARD_OF)[0]

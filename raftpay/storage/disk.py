@@ -176,7 +176,7 @@ class RealFile:
             raise storage_error(error, f"allocating {size} bytes for {self.name}") from error
 
     def begin_flush(self, size: int, offset: int) -> None:
-        # Linux starts to write dirty pages, and keeps them. An error of that is told to the next fdatasync.
+        # On Linux this starts writing dirty pages. The next fdatasync reports any error.
         with suppress(OSError, AttributeError):
             os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
 

@@ -14,7 +14,7 @@ from raftpay.storage.disk import Disk
 from raftpay.storage.reserve import give_up
 
 _PART_BYTES: Final = 1 << 20
-# Such parts go to the disk while the next is made. All at the end would hold up the journal's fsyncs.
+# Parts of this size go to the disk at once. Flushing a whole file at its end would hold up the journal's fsyncs.
 _FLUSHED_BYTES_MIN: Final = 128 * 1024
 
 
