@@ -4,8 +4,6 @@ import hashlib
 from collections.abc import Iterable
 from typing import Final
 
-from crc32c import crc32c
-
 from raftpay.errors import CorruptionError
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk
@@ -16,23 +14,17 @@ _PART_BYTES: Final = 1 << 20
 
 
 def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
-    """Replace the file of that name by one with these parts.
+    """Replace the file of that name by one with these parts, which are gone through twice.
 
     Raises as `write_file`, and CorruptionError where the file is not what was written.
     """
-    written: list[tuple[int, int]] = []
-
-    def noted(part: bytes) -> bytes:
-        written.append((len(part), crc32c(part)))
-        return part
-
-    yield from write_file(disk, name, map(noted, parts))
+    yield from write_file(disk, name, parts)
     file, offset = disk.open(name), 0
     try:
-        for size, crc in written:
-            if crc32c(file.pread(size, offset)) != crc:
+        for part in parts:
+            if file.pread(len(part), offset) != part:
                 raise CorruptionError(f"{name}: what is read back is not what was written, behind byte {offset}")
-            offset += size
+            offset += len(part)
             yield
         if file.size() != offset:
             raise CorruptionError(f"{name}: {offset} bytes were written, {file.size()} are there")

@@ -5,16 +5,24 @@ from pathlib import Path
 import pytest
 
 from raftpay.archive.files import publish
+from raftpay.archive.pages import Paged
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.files import finish
 
 
-@pytest.mark.parametrize("found", [b"onetwo!", b"onetw", b"onetw0", b"twoone"])
-def test_a_file_that_reads_back_differently_is_corrupt(tmp_path: Path, found: bytes) -> None:
+@pytest.mark.parametrize(
+    ("parts", "found"),
+    [
+        *(([b"one", b"two"], found) for found in (b"onetwo!", b"onetw", b"onetw0", b"twoone")),
+        # All first pages have the same crc32c, because each ends with that of its content.
+        pytest.param([*Paged(b"ours")], b"".join(Paged(b"theirs")), id="the first page of another file"),
+    ],
+)
+def test_a_file_that_reads_back_differently_is_corrupt(tmp_path: Path, parts: list[bytes], found: bytes) -> None:
     class Lying(RealDisk):
         def rename(self, old: str, new: str) -> None:
             (tmp_path / new).write_bytes(found)
 
     with pytest.raises(CorruptionError, match="written"):
-        finish(publish(Lying(tmp_path), "file", iter([b"one", b"two"])))
+        finish(publish(Lying(tmp_path), "file", parts))
