@@ -1,5 +1,6 @@
 """Sealed rows are answered for from files as they are from a list: every question, against the plainest version."""
 
+import itertools
 from random import Random
 
 import numpy as np
@@ -10,6 +11,7 @@ from hypothesis import strategies as st
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.archive.ids import Key
+from raftpay.archive.scrub import check_derived
 from raftpay.ledger.sealed import FailedId, RowQuery
 from raftpay.ledger.slices import at_once
 from raftpay.storage.sim_disk import SimDisk
@@ -217,6 +219,24 @@ def test_a_damaged_lookup_file_on_a_full_disk_is_made_again_in_memory() -> None:
     check_rows(pair)
 
     assert told == []
+
+
+def test_a_read_may_make_a_lookup_file_again_at_any_step_of_a_scrub_that_does() -> None:
+    """Seed 120112531 of the simulator: both wrote the same temporary file."""
+    for steps in itertools.count():
+        pair = SideBySide(Random(4))
+        pair.seal(1, 200)
+        name = pair.archive.derived[0]
+        pair.disk.flip_bit(name, 4096 + 50)
+        scrub = pair.archive.make_again(name)
+        if len(list(itertools.islice(scrub, steps))) < steps:
+            break
+
+        check_ids(pair)
+        run(scrub)
+
+        run(check_derived(name, pair.disk.open))
+        assert not [name for name in pair.disk.list("index") if name.endswith(".tmp")]
 
 
 def test_a_lookup_file_that_cannot_be_read_is_made_again_from_its_segment() -> None:
