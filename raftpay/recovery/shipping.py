@@ -42,6 +42,8 @@ _STUCK_S: Final = 3.0
 _STEP_S: Final = 0.05
 
 T = TypeVar("T")
+# Ships the log, or a state.
+Ship = Callable[[Backups, bool], Awaitable[None]]
 
 
 async def rest(seconds: float, is_awaited: Callable[[], bool]) -> None:
@@ -159,20 +161,14 @@ class Shipping:
         self._committed = raft.term, raft.commit_index, now_s
         return False
 
-    async def _repeat(self, lane: Lane, ship: Callable[[Backups, bool], Awaitable[None]]) -> None:
+    async def _repeat(self, lane: Lane, ship: Ship) -> None:
         """Ship again and again while this node is chosen."""
         backups: Backups | None = None
         try:
             while True:
                 started_s = self._now_s()
                 try:
-                    if not self._is_chosen():
-                        backups = None
-                    elif backups is None:
-                        await ship(opened := await lane.run(self._open), True)
-                        backups = opened
-                    else:
-                        await ship(backups, False)
+                    backups = await self._ship_once(lane, ship, backups) if self._is_chosen() else None
                     lane.problem = ""
                     if lane is self._states or not self._gap:
                         lane.complete_s = started_s
@@ -186,6 +182,17 @@ class Shipping:
             # A bug of ours: the backup ends, payments go on, and `status` warns.
             lane.problem = f"this node has given it up: {error!r}. Restart it"
             logger.error("the continuous backup has ended", exc_info=error)
+
+    async def _ship_once(self, lane: Lane, ship: Ship, backups: Backups | None) -> Backups:
+        """backups: as returned the last time; None if others may have shipped since."""
+        opened: Backups = await lane.run(self._open) if backups is None else backups
+        try:
+            await ship(opened, backups is None)
+        except DamagedFileError as error:
+            # The backup must not wait for the next scrub, which may be weeks away.
+            await self._replica.scrubbing.look_at(error.name)
+            raise
+        return opened
 
     def _is_awaited(self) -> bool:
         """Whether an heir waits for the last entries."""
@@ -246,12 +253,7 @@ class Shipping:
         self._log_bytes, self._state_due_s = 0, self._now_s() + _STATE_INTERVAL_S
         if snapshot is not None:
             put = partial(put_snapshot, self._replica.disk, backups, self._cluster_id, founding, snapshot)
-            try:
-                saved = await self._states.run(put)
-            except DamagedFileError as error:
-                # The backup must not wait for the next scrub, which may be weeks away.
-                await self._replica.scrubbing.look_at(error.name)
-                raise
+            saved = await self._states.run(put)
         index, digest = self._replica.raft.applied_index, await self._digest()
         while self._next <= index:
             if not self._is_chosen():

@@ -139,7 +139,7 @@ class Journal:
         return segment.terms[index - segment.first_index]
 
     def entry(self, index: int) -> Entry:
-        """Raises CorruptionError if the entry must be read from disk and is corrupt."""
+        """Raises DamagedFileError if the entry must be read from disk and is corrupt."""
         payload = self._cache.get(index)
         if payload is None:
             payload = self._segment_of(index).read(index, index)[0]
@@ -148,7 +148,7 @@ class Journal:
     def entries(self, first: int, last: int, *, bytes_max: int) -> list[Entry]:
         """Entries from first to last inclusive: as many as fit into bytes_max, and at least one.
 
-        Raises CorruptionError like `entry`.
+        Raises like `entry`.
         """
         assert self.first_index <= first <= last <= self.last_index, (self.first_index, first, last, self.last_index)
         if first == last and (payload := self._cache.get(first)) is not None:

@@ -7,7 +7,7 @@ its end; recovery judges corrupt ones. Only these two use it.
 from array import array
 from bisect import bisect_right
 
-from raftpay.errors import CorruptionError
+from raftpay.errors import DamagedFileError, UnreadableError
 from raftpay.storage.disk import ZERO_SLICE_BYTES, DiskFile
 from raftpay.storage.records import (
     REBUILD_ADVICE,
@@ -107,19 +107,23 @@ class JournalSegment:
     def read(self, first: int, last: int) -> list[bytes]:
         """The payloads of first to last, with a single read. Each is checked.
 
-        Raises CorruptionError if one is corrupt.
+        Raises DamagedFileError if one is corrupt or cannot be read.
         """
         start = self.offset_of(first)
-        data = self.file.pread(self.offset_of(last + 1) - start, start)
+        try:
+            data = self.file.pread(self.offset_of(last + 1) - start, start)
+        except UnreadableError as error:
+            raise DamagedFileError(self.file.name, str(error)) from error
         payloads = []
         for index in range(first, last + 1):
             place = index - self.first_index
             position = self.offsets[place] - start
             payload = decode_payload(data, position, self._salt, index=index, term=self.terms[place])
             if payload is None:
-                raise CorruptionError(
+                raise DamagedFileError(
+                    self.file.name,
                     f"{self.file.name}: entry {index} at byte {start + position} is not what was written there "
-                    f"(crc, index or term differ). {REBUILD_ADVICE}"
+                    f"(crc, index or term differ). {REBUILD_ADVICE}",
                 )
             payloads.append(payload)
         return payloads

@@ -19,7 +19,7 @@ from raftpay.recovery.rebuilding import rebuilt
 from raftpay.recovery.shipping import Shipping
 from raftpay.recovery.store import FolderStore
 from tests.node.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
-from tests.node.test_scrubbing import IDLE, begin, bytes_of, flip
+from tests.node.test_scrubbing import IDLE, begin, bytes_of, flip, place_of
 from tests.node.test_sealing import SIZES, sealed
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
@@ -167,6 +167,38 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
             history = backups.history("test")
             with rebuilt(backups, history.recipe(history.end), tmp_path, SIZES) as books:
                 assert books.replica.ledger.transfer_count == 400
+
+    run_scenario(scenario)
+
+
+def test_an_entry_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluster, tmp_path: Path) -> None:
+    """Seed 120116665 of the simulator: the backup stood still at that entry until a scrub came by."""
+    target, away = tmp_path / "target", tmp_path / "away"
+    away.mkdir()
+    backups = Backups(FolderStore(target))
+
+    async def scenario() -> None:
+        async with run_cluster(f"{STEADY}{IDLE}{backup_to(target)}") as cluster:
+            leader = await cluster.leader()
+            client = await cluster.client(leader)
+            await client.create_accounts("alice", "bob")
+            await pay(client, "t1")
+            rotten, name = leader.raft.applied_index, min(node.name for node in await cluster.followers())
+            await pay(client, "t2")
+            await until(lambda: cluster.nodes[name].raft.applied_index > rotten)
+            # After a start it has the entry on its disk only.
+            await cluster.close_node(cluster.nodes[name])
+            await cluster.start(name)
+            chosen = cluster.nodes[name]
+            await until(
+                lambda: chosen.raft.applied_index > rotten and [*filter(ships, cluster.nodes.values())] == [chosen]
+            )
+            flip(chosen, *place_of(chosen, rotten))
+
+            away.rename(target)
+
+            await until(lambda: backups.states() and backups.history("test").end > rotten)
+            await until(lambda: chosen.replica.journal.is_whole(rotten))
 
     run_scenario(scenario)
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from raftpay.errors import CorruptionError, DataDirectoryError, FormatVersionError, UnreadableError
+from raftpay.errors import CorruptionError, DamagedFileError, DataDirectoryError, FormatVersionError, UnreadableError
 from raftpay.storage.journal import Entry, Journal
 from raftpay.storage.records import (
     FORMAT_VERSION,
@@ -375,9 +375,10 @@ def test_a_sector_that_cannot_be_read_back_is_an_error_of_that_read_alone() -> N
     journal = Journal.open(disk, TINY)
     disk.fail_sectors("journal/00000001.seg", FIRST + 2 * RECORD, 1)
 
-    with pytest.raises(UnreadableError, match=r"00000001\.seg"):
+    with pytest.raises(DamagedFileError, match=r"00000001\.seg.*Input/output") as raised:
         journal.entries(1, 8, bytes_max=1 << 20)
 
+    assert raised.value.name == "journal/00000001.seg"
     assert journal.entry(8).index == 8
 
 
