@@ -25,6 +25,8 @@ class Churn:
     def __init__(self, schedule: Schedule, members: Sequence[SimNode], invariants: Invariants, founders: int) -> None:
         self._schedule, self._members, self.invariants = schedule, members, invariants
         self._founders = founders
+        # The leaders that were asked to add a node and have not answered. A stalled one has not even logged it.
+        self._adding: list[tuple[str, SimNode, Life]] = []
         # Changes that were acknowledged.
         self.added = self.removed = 0
 
@@ -82,14 +84,17 @@ class Churn:
             newcomer = rng.choice(absent)
             newcomer.is_spare = False
             newcomer.start()
-            life.loop.deliver(lambda: life.loop.create_task(self._add(life, newcomer.name)))
+            self._adding.append((newcomer.name, leader, life))
+            life.loop.deliver(lambda: life.loop.create_task(self._add(newcomer.name, leader, life)))
 
-    async def _add(self, life: Life, name: str) -> None:
+    async def _add(self, name: str, leader: SimNode, life: Life) -> None:
         try:
             await life.raft.add_member(name, peer=f"{name}:1", client=client_address(name))
             self.added += 1
         except (RaftError, StorageError):
             return  # Another change in progress, leadership lost, no room: as for an operator.
+        finally:
+            self._adding.remove((name, leader, life))
 
     async def _remove(self, life: Life, name: str, retires_s: float) -> None:
         try:
@@ -102,7 +107,8 @@ class Churn:
     def _retire(self, name: str) -> None:
         """The operator shuts down a removed node, unless it was added again meanwhile."""
         leader = leader_of(self._members)
-        if leader is None or leader.life is None:
+        is_asked_for = any(name == wanted and asked.life is life for wanted, asked, life in self._adding)
+        if leader is None or leader.life is None or is_asked_for:
             self._schedule.after(1.0, self._retire, name)
         elif name not in leader.life.raft.members and leader.life.raft.is_ready:
             member = next(member for member in self._members if member.name == name)

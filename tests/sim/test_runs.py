@@ -178,6 +178,25 @@ def test_only_a_sound_node_is_added(*, is_damaged: bool) -> None:
         assert simulation.faults._churn.added == (not is_damaged)
 
 
+def test_a_removed_node_is_kept_while_the_leader_is_asked_to_add_it() -> None:
+    """Seed 120114921: it was switched off for good while the leader stalled, and then became a member."""
+    simulation = Simulation(Plan(FIRST_SEED, kinds=("membership",), only=()), links={})
+    churn, spare = simulation.faults._churn, simulation.members[-1]
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+        simulation.begin()
+        simulation._pass_time(2.0, lambda: False)
+        leader = leader_of(simulation.members)
+        assert leader is not None
+        churn.change(random.Random(1))
+        assert spare.name not in leader.life.raft.members
+
+        churn._retire(spare.name)
+        simulation._pass_time(4.0, lambda: False)
+
+        assert churn.added == 1
+        assert spare.life.raft.is_voter
+
+
 def test_a_disk_is_kept_while_a_change_of_members_that_needs_it_is_on_its_way() -> None:
     """Seed 51000148: the leader's disk was lost, and then its last message brought a follower a configuration in which
     the other follower does not vote."""
