@@ -17,6 +17,7 @@ from pathlib import Path
 
 import msgspec
 
+from bench.beside import BESIDE, measure_beside
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.failover import measure_gaps
 from raftpay.client import Client
@@ -77,28 +78,39 @@ def print_spread(title: str, values_ms: list[float]) -> None:
     print_row(title, None, *(percentile(values_ms, share) for share in (0.5, 0.99, 1.0)))
 
 
+def print_record(title: str, record: Record) -> dict[str, object]:
+    """Returns the figures."""
+    latency = record.latency_ms
+    print_row(title, record.rate, latency.p50, latency.p99, latency.max)
+    latencies = {f"{share}_ms": value for share, value in msgspec.structs.asdict(latency).items()}
+    return {"transfers_per_s": round(record.rate), **latencies}
+
+
 def measure_work(name: str, clusters: dict[str, LocalCluster], seconds: float) -> dict[str, object]:
     """Print a row for each cluster. Returns the figures."""
     figures: dict[str, object] = {}
+    made_before = min(int(MADE_BEFORE * seconds), MADE_BEFORE_MAX)
+    if name in BESIDE:
+        place, bulk = place_of(clusters[""]), WORKS["bulk-several"]
+        small, large = measure_beside(place, name, bulk, seconds=seconds, made_before=made_before)
+        figures[name] = print_record(f"{BESIDE[name][0]} beside bulk", small)
+        figures[f"{name} bulk"] = print_record("  that bulk", large)
+        return figures
     load, plain = WORKS[name], 0.0
     for kind, cluster in clusters.items():
         place = place_of(cluster)
         if name == "single-sync":
             record = pay_blocking(place, seconds)
         else:
-            made_before = min(int(MADE_BEFORE * seconds), MADE_BEFORE_MAX)
             record = run_load(Payers(place, load, ACCOUNTS, seconds=seconds, made_before=made_before).run())
         plain = plain or record.rate
         title = f"  with TLS: {record.rate / plain - 1:+.0%}" if kind and plain else str(load)
-        latency = record.latency_ms
-        print_row(title, record.rate, latency.p50, latency.p99, latency.max)
-        latencies = {f"{share}_ms": value for share, value in msgspec.structs.asdict(latency).items()}
-        figures[f"{name} {kind}".rstrip()] = {"transfers_per_s": round(record.rate), **latencies}
+        figures[f"{name} {kind}".rstrip()] = print_record(title, record)
     return figures
 
 
 def main() -> int:
-    names = [*WORKS, "failover"]
+    names = [*WORKS, *BESIDE, "failover"]
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
     parser.add_argument("work", nargs="*", help=f"which rows, of {', '.join(names)} (all)")
     parser.add_argument("--seconds", type=float, default=6.0, help="how long each row loads the cluster (6)")
@@ -121,7 +133,7 @@ def main() -> int:
             for kind, settings in kinds.items():
                 starting = loaded_cluster(Path(folder) / f"cluster{kind}", nodes=arguments.nodes, settings=settings)
                 clusters[kind] = running.enter_context(starting)
-            for work in WORKS:
+            for work in (*WORKS, *BESIDE):
                 if work in chosen:
                     figures |= measure_work(work, clusters, arguments.seconds)
             for kind, cluster in clusters.items():
