@@ -30,6 +30,11 @@ logger = logging.getLogger("raftpay.node")
 
 _event_count_of: Final = attrgetter("request.event_count")
 
+# A request is small if a command has room for so many of its size.
+SMALL_PER_COMMAND: Final = 8
+# So many commands of small requests may go before a large one. Without a limit, steady payments would starve it.
+OVERTAKING_MAX: Final = 8
+
 # One more command may be in flight for each such period in a round trip.
 ROUND_TRIP_STEP_US: Final = 10_000
 
@@ -80,10 +85,15 @@ class GroupCommit:
         self._loop = asyncio.get_running_loop()
         self._time = CommandTime(ledger, raft.notes.time_ns, self._loop.time)
         # Accepted but not proposed.
-        self._queue = WriteQueue(config.limits.queue_bytes_max)
+        self._queue = WriteQueue(
+            size_bytes_max=config.limits.queue_bytes_max,
+            small_events_max=config.commit.command_events_max // SMALL_PER_COMMAND,
+        )
         # Proposed but not applied, one batch per command, by a running number. A sweep is an empty batch.
         self._in_flight: dict[int, list[QueuedWrite]] = {}
         self._proposed_count = 0
+        # Commands of small requests that have gone, in a row, while a large one waited.
+        self._overtaking_count = 0
         self._is_closed = False
         # Logged once, not with each refusal.
         self._is_disk_full = False
@@ -94,7 +104,9 @@ class GroupCommit:
         self._sweep_due = 0
         self._drained: asyncio.Future[None] | None = None
         self.may_acknowledge: Callable[[], bool] = lambda: True
+        # Ends the rest that sealing has asked for. Until then so many more events of small requests may pass.
         self._rest_timer: asyncio.TimerHandle | None = None
+        self._rest_events = 0
         raft.on_role_change.append(self._role_changed)
         replica.sealing.on_behind = self._rest
 
@@ -171,11 +183,12 @@ class GroupCommit:
     def _has_room(self) -> bool:
         """Whether another command may be in flight. On a long link it need not wait for a whole round trip."""
         more = self._raft.pace.round_trip_us // ROUND_TRIP_STEP_US
-        return self._rest_timer is None and len(self._in_flight) < self._commit.commands_in_flight_max + more
+        return len(self._in_flight) < self._commit.commands_in_flight_max + more
 
     def _rest(self, seconds: float) -> None:
-        """Let requests wait in the queue for so long."""
+        """Let requests wait in the queue for so long, except for a few small ones."""
         if self._rest_timer is None and self._raft.is_ready:
+            self._rest_events = self._queue.small_events_max
             self._rest_timer = self._loop.call_later(seconds, self._rested)
 
     def _rested(self) -> None:
@@ -188,24 +201,42 @@ class GroupCommit:
 
     def _pump(self) -> None:
         self._is_pump_due = False
-        while self._queue.event_count and self._has_room():
-            try:
-                self._check_open()
-            except (NotLeaderError, ClosedBooksError) as error:
-                self._refuse_queue(error)
-                break
-            room_bytes = self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
-            batch = []
-            for write in self._queue.take_batch(self._commit.command_events_max, room_bytes):
-                if write.request.after is None or write.may_follow:
-                    batch.append(write)
-                else:
-                    write.call.refuse(UNAVAILABLE, OUT_OF_TURN)
-            if batch:
-                self._propose(batch)
+        try:
+            self._propose_waiting()
+        except (NotLeaderError, ClosedBooksError) as error:
+            self._refuse_queue(error)
         if not self._in_flight:
             self._arm_sweep()
             self._tell_drained()
+
+    def _propose_waiting(self) -> None:
+        """Raises like `check_writable`."""
+        queue, events_max = self._queue, self._commit.command_events_max
+        while queue.event_count and self._has_room():
+            if self._rest_timer is not None:
+                taken = self._propose_next(queue.take_small, self._rest_events)
+                self._rest_events -= sum(map(_event_count_of, taken))
+                return
+            if queue.has_large and self._propose_next(queue.take_small, events_max):
+                self._overtaking_count += 1
+                if self._overtaking_count < OVERTAKING_MAX:
+                    continue
+                # The large one follows at once, beyond the limit in flight: later, more small ones would be waiting.
+            self._overtaking_count = 0
+            self._propose_next(queue.take_batch, events_max)
+
+    def _propose_next(self, take: Callable[[int, int], list[QueuedWrite]], events_max: int) -> list[QueuedWrite]:
+        """Propose and return what `take` removes from the queue."""
+        self._check_open()
+        batch = []
+        for write in take(events_max, self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX):
+            if write.request.after is None or write.may_follow:
+                batch.append(write)
+            else:
+                write.call.refuse(UNAVAILABLE, OUT_OF_TURN)
+        if batch:
+            self._propose(batch)
+        return batch
 
     def _propose(self, batch: list[QueuedWrite], after: Epoch | None = None) -> bool:
         """Propose the command for these requests, or refuse their calls. Returns whether it was proposed.

@@ -1,9 +1,9 @@
 """The requests waiting for a place in the log, and the order in which they go.
 
 If everything fits into the next command, everything goes. Otherwise connections share the space: the one that has been
-given the least goes first (self-clocked fair queueing), and small requests of the others are added on top. So a single
-payment goes with the next command, however much other clients have sent before it. And no connection may take more of
-the queue than it leaves to the others.
+given the least goes first (self-clocked fair queueing). Small requests can be taken apart from large ones, for a
+command of their own: then a single payment does not wait for a large batch to be applied. And no connection may take
+more of the queue than it leaves to the others.
 """
 
 from collections import deque
@@ -16,8 +16,6 @@ from raftpay.service.calls import Call, Outlet
 from raftpay.service.requests import CheckedRequest
 
 _turn_of: Final = attrgetter("turn")
-# The extra space on top of a full command, as a fraction of its events.
-_ON_TOP: Final = 8
 
 
 class QueuedWrite(Struct, eq=False):
@@ -54,10 +52,13 @@ class _Line(Struct, gc=False):
 
 
 class WriteQueue:
-    """size_bytes, event_count: of all requests in the queue. size_bytes_max: its capacity."""
+    """size_bytes, event_count: of all requests in the queue. size_bytes_max: its capacity.
 
-    def __init__(self, size_bytes_max: int) -> None:
-        self._size_bytes_max = size_bytes_max
+    small_events_max: a request with more events is large.
+    """
+
+    def __init__(self, *, size_bytes_max: int, small_events_max: int) -> None:
+        self._size_bytes_max, self.small_events_max = size_bytes_max, small_events_max
         self._writes: deque[QueuedWrite] = deque()
         self._lines: dict[Outlet, _Line] = {}
         # The turn of the last request taken.
@@ -86,21 +87,31 @@ class WriteQueue:
         self.event_count += request.event_count
         self._writes.append(write)
 
+    @property
+    def has_large(self) -> bool:
+        small_max = self.small_events_max
+        return self.event_count > small_max and any(write.request.event_count > small_max for write in self._writes)
+
     def take_batch(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
         """The requests for the next command; at least one."""
         if self.event_count <= events_max and self.size_bytes <= size_bytes_max:
             return self.take_all()
+        return self._take(events_max, size_bytes_max, only_small=False)
+
+    def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
+        """The same of the small requests that are not behind a large one of their connection; perhaps none."""
+        return self._take(events_max, size_bytes_max, only_small=True)
+
+    def _take(self, events: int, size_bytes: int, *, only_small: bool) -> list[QueuedWrite]:
         batch: list[QueuedWrite] = []
         left: deque[QueuedWrite] = deque()
         passed_over: set[Outlet] = set()
-        events, size_bytes = events_max, size_bytes_max
         for write in sorted(self._writes, key=_turn_of):
             request, outlet = write.request, write.call.outlet
-            # A single request may exceed the first limit, never the second: a message is smaller than an entry.
             fits = request.event_count <= events and request.size_bytes <= size_bytes
-            if outlet in passed_over or (batch and not fits):
-                if not passed_over:
-                    events = max(events, 0) + events_max // _ON_TOP
+            # A large request alone may exceed the first limit, never the second: a message is smaller than an entry.
+            may_go = (fits and request.event_count <= self.small_events_max) if only_small else (fits or not batch)
+            if outlet in passed_over or not may_go:
                 passed_over.add(outlet)
                 left.append(write)
                 continue

@@ -13,7 +13,7 @@ FULL = 8190
 
 @pytest.fixture
 def queue() -> WriteQueue:
-    return WriteQueue(10_000_000)
+    return WriteQueue(size_bytes_max=10_000_000, small_events_max=1000)
 
 
 def put(queue: WriteQueue, outlet: RpcOutlet, events: int, *, number: int = 0, deadline: float = 1.0) -> None:
@@ -25,7 +25,11 @@ def taken(queue: WriteQueue) -> list[tuple[RpcOutlet, int]]:
     return [(write.call.outlet, write.call.message_id) for write in queue.take_batch(FULL, 10_000_000)]
 
 
-def test_a_payment_goes_with_the_next_command_whatever_others_have_sent_before(queue: WriteQueue) -> None:
+def small_taken(queue: WriteQueue, events_max: int = FULL) -> list[tuple[RpcOutlet, int]]:
+    return [(write.call.outlet, write.call.message_id) for write in queue.take_small(events_max, 10_000_000)]
+
+
+def test_a_payment_can_go_first_whatever_others_have_sent_before(queue: WriteQueue) -> None:
     greedy, modest = [Collected() for _ in range(3)], Collected()
     for number in range(3):
         for outlet in greedy:
@@ -34,8 +38,29 @@ def test_a_payment_goes_with_the_next_command_whatever_others_have_sent_before(q
 
     put(queue, modest, 1)
 
-    assert taken(queue) == [(greedy[1], 0), (modest, 0)]
-    assert [taken(queue) for _ in range(2)] == [[(greedy[2], 0)], [(greedy[0], 1)]]
+    assert small_taken(queue) == [(modest, 0)]
+    assert [taken(queue) for _ in range(3)] == [[(greedy[1], 0)], [(greedy[2], 0)], [(greedy[0], 1)]]
+
+
+def test_a_small_request_does_not_overtake_a_large_one_of_its_connection(queue: WriteQueue) -> None:
+    one, other = Collected(), Collected()
+    for number, events in enumerate((1, 1001, 1)):
+        put(queue, one, events, number=number)
+    put(queue, other, 1000)
+
+    assert small_taken(queue) == [(one, 0), (other, 0)]
+    assert (queue.has_large, small_taken(queue)) == (True, [])
+    assert taken(queue) == [(one, 1), (one, 2)]
+
+
+def test_small_requests_are_taken_as_far_as_they_fit(queue: WriteQueue) -> None:
+    outlets = [Collected() for _ in range(3)]
+    for outlet in outlets:
+        put(queue, outlet, 600)
+
+    assert not queue.has_large
+    assert small_taken(queue, 599) == []
+    assert small_taken(queue, 1200) == [(outlets[0], 0), (outlets[1], 0)]
 
 
 def test_the_requests_of_one_connection_keep_their_order(queue: WriteQueue) -> None:
@@ -48,19 +73,6 @@ def test_the_requests_of_one_connection_keep_their_order(queue: WriteQueue) -> N
 
     assert [number for outlet, number in order if outlet is one] == [0, 1, 2, 3, 4]
     assert len(queue) == queue.size_bytes == queue.event_count == 0
-
-
-def test_a_full_batch_is_not_starved_by_small_ones(queue: WriteQueue) -> None:
-    heavy = Collected()
-    put(queue, heavy, FULL)
-
-    taken_after = 0
-    while all(outlet is not heavy for outlet, _ in taken(queue)):
-        taken_after += 1
-        for _ in range(1000):
-            put(queue, Collected(), 1)
-
-    assert taken_after < 10
 
 
 def test_what_fits_into_one_command_goes_in_the_order_of_arrival(queue: WriteQueue) -> None:

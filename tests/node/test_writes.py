@@ -5,6 +5,7 @@ from contextlib import AbstractAsyncContextManager
 
 import msgspec
 
+from raftpay.fronts.rpc_calls import RpcCall
 from raftpay.ledger import (
     BATCH_EVENTS_MAX,
     Command,
@@ -17,8 +18,10 @@ from raftpay.ledger import (
 )
 from raftpay.node import Node
 from raftpay.replica.machine import COMMAND_VERSION
-from raftpay.service.group_commit import ROUND_TRIP_STEP_US
+from raftpay.service.group_commit import OVERTAKING_MAX, ROUND_TRIP_STEP_US
+from raftpay.service.requests import check_create_transfers
 from tests.node.cluster import Cluster, run_scenario, until
+from tests.node.test_calls import Collected
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 
@@ -307,20 +310,52 @@ def test_a_full_queue_refuses_more_as_overloaded(run_cluster: RunCluster) -> Non
     run_scenario(scenario)
 
 
-def test_while_sealing_is_behind_writes_wait_and_reads_do_not(run_cluster: RunCluster) -> None:
+def test_while_sealing_is_behind_a_few_payments_and_all_reads_pass(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
-        async with run_cluster(SLOW) as cluster:
+        async with run_cluster(SLOW + "[commit]\ncommand_events_max = 16\n") as cluster:
             leader = await cluster.leader()
-            client = await cluster.client(leader)
+            bulk, client = await cluster.client(leader), await cluster.client(leader)
             await client.create_accounts("alice", "bob")
-            index = leader.raft.last_index
 
             leader.replica.sealing.on_behind(2.0)
-            paid = client.send_transfers(payment("t1"))
+            large = bulk.send_transfers(*(payment(f"b{i}") for i in range(3)))
+            for id_ in ("t1", "t2"):
+                assert (await client.result(client.send_transfers(payment(id_))))[1] == b"\0"
+            index = leader.raft.last_index
+            one_too_many = client.send_transfers(payment("t3"))
 
-            assert await client.call("lookup_transfers", ["t1"]) == [None]
+            assert await client.call("lookup_transfers", ["b0", "t3"]) == [None, None]
             assert leader.raft.last_index == index
-            assert (await client.result(paid))[1] == b"\0"
+            assert (await bulk.result(large))[1] == bytes(3)
+            assert (await client.result(one_too_many))[1] == b"\0"
+
+    run_scenario(scenario)
+
+
+def test_steady_payments_overtake_a_full_batch_but_do_not_starve_it(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(SLOW + "[commit]\ncommand_events_max = 16\n") as cluster:
+            leader = await cluster.leader()
+            await (await cluster.client(leader)).create_accounts("alice", "bob")
+            before, group_commit, bulk = len(commands_of(leader)), leader.service.group_commit, Collected()
+            shops = iter(range(4 * OVERTAKING_MAX))
+
+            def submit(outlet: Collected, *ids: str) -> None:
+                events = msgspec.msgpack.encode([payment(id_) for id_ in ids])
+                group_commit.submit(RpcCall(outlet, 1), check_create_transfers(events))
+
+            def pay_once_more() -> None:
+                if (shop := next(shops, None)) is not None:
+                    submit(Collected(), f"t{shop}")
+
+            # So one is waiting whenever a command has ended.
+            leader.replica.machine.on_applied = pay_once_more
+            submit(bulk, *(f"b{i}" for i in range(16)))
+            pay_once_more()
+            await until(lambda: bulk.responses)
+
+            sizes = [sum(len(request.events) for request in command.requests) for command in commands_of(leader)]
+            assert sizes[before : before + OVERTAKING_MAX + 1] == [1] * OVERTAKING_MAX + [16]
 
     run_scenario(scenario)
 
