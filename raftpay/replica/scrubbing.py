@@ -60,11 +60,16 @@ class Scrubbing:
             self._task.cancel()
 
     async def look_at(self, name: str) -> None:
-        """Check a file at once, and repair it: somebody has found it damaged."""
-        async with self._looking:
-            for item in items_of(self._parts):
-                if item.name == name:
-                    await self._look_at(item)
+        """Check a file at once, and repair it: somebody has found it damaged. What stops the node in a pass does here
+        too.
+        """
+        try:
+            async with self._looking:
+                for item in items_of(self._parts):
+                    if item.name == name:
+                        await self._look_at(item)
+        except StorageError as error:
+            self._raft.fail(error)
 
     async def _run(self) -> None:
         try:

@@ -159,6 +159,21 @@ def test_a_peer_with_the_same_damage_gives_nothing_and_the_next_one_is_asked(run
     run_scenario(scenario)
 
 
+def test_damage_that_stops_a_node_does_so_if_the_backup_has_found_it(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(STEADY + IDLE, start=False) as cluster:
+            await begin(cluster, payments=1)
+            node = await cluster.leader()
+            name, _ = place_of(node, node.raft.last_index)
+            (node.node_config.data / name).unlink()
+
+            await node.replica.scrubbing.look_at(name)
+
+            assert "while this node writes to it" in str(node.raft.failure.result())
+
+    run_scenario(scenario)
+
+
 def test_an_entry_that_nobody_has_any_more_is_compacted_away(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster(STEADY + BUSY, start=False) as cluster:
