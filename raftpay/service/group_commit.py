@@ -214,16 +214,16 @@ class GroupCommit:
         queue, events_max = self._queue, self._commit.command_events_max
         while queue.event_count and self._has_room():
             if self._rest_timer is not None:
-                taken = self._propose_next(queue.take_small, self._rest_events)
-                self._rest_events -= sum(map(_event_count_of, taken))
+                if self._rest_events:
+                    taken = self._propose_next(queue.take_small, self._rest_events)
+                    self._rest_events -= sum(map(_event_count_of, taken))
                 return
-            if queue.has_large and self._propose_next(queue.take_small, events_max):
+            may_overtake = self._overtaking_count < OVERTAKING_MAX and queue.has_large
+            if may_overtake and self._propose_next(queue.take_small, events_max):
                 self._overtaking_count += 1
-                if self._overtaking_count < OVERTAKING_MAX:
-                    continue
-                # The large one follows at once, beyond the limit in flight: later, more small ones would be waiting.
-            self._overtaking_count = 0
-            self._propose_next(queue.take_batch, events_max)
+            else:
+                self._overtaking_count = 0
+                self._propose_next(queue.take_batch, events_max)
 
     def _propose_next(self, take: Callable[[int, int], list[QueuedWrite]], events_max: int) -> list[QueuedWrite]:
         """Propose and return what `take` removes from the queue."""

@@ -93,26 +93,29 @@ class WriteQueue:
         return self.event_count > small_max and any(write.request.event_count > small_max for write in self._writes)
 
     def take_batch(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
-        """The requests for the next command; at least one."""
+        """The requests for the next command; at least one. If not all fit, connections with large ones have it for
+        themselves: a single small request would leave no room for a full batch.
+        """
         if self.event_count <= events_max and self.size_bytes <= size_bytes_max:
             return self.take_all()
-        return self._take(events_max, size_bytes_max, only_small=False)
+        large = {write.call.outlet for write in self._writes if write.request.event_count > self.small_events_max}
+        return self._take(events_max, size_bytes_max, large or set(self._lines), only_small=False)
 
     def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
-        """The same of the small requests that are not behind a large one of their connection; perhaps none."""
-        return self._take(events_max, size_bytes_max, only_small=True)
+        """As many as fit of the small requests that are not behind a large one of their connection; perhaps none."""
+        return self._take(events_max, size_bytes_max, set(self._lines), only_small=True)
 
-    def _take(self, events: int, size_bytes: int, *, only_small: bool) -> list[QueuedWrite]:
+    def _take(self, events: int, size_bytes: int, outlets: set[Outlet], *, only_small: bool) -> list[QueuedWrite]:
+        """outlets: whose requests may go. One that is passed over leaves the set, so that its order is kept."""
         batch: list[QueuedWrite] = []
         left: deque[QueuedWrite] = deque()
-        passed_over: set[Outlet] = set()
         for write in sorted(self._writes, key=_turn_of):
             request, outlet = write.request, write.call.outlet
             fits = request.event_count <= events and request.size_bytes <= size_bytes
             # A large request alone may exceed the first limit, never the second: a message is smaller than an entry.
             may_go = (fits and request.event_count <= self.small_events_max) if only_small else (fits or not batch)
-            if outlet in passed_over or not may_go:
-                passed_over.add(outlet)
+            if outlet not in outlets or not may_go:
+                outlets.discard(outlet)
                 left.append(write)
                 continue
             batch.append(write)

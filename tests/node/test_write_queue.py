@@ -75,6 +75,16 @@ def test_the_requests_of_one_connection_keep_their_order(queue: WriteQueue) -> N
     assert len(queue) == queue.size_bytes == queue.event_count == 0
 
 
+def test_a_full_batch_is_taken_however_many_small_requests_wait(queue: WriteQueue) -> None:
+    heavy, shops = Collected(), [Collected() for _ in range(200)]
+    for shop in shops:
+        put(queue, shop, 100)
+    put(queue, heavy, FULL)
+
+    assert taken(queue) == [(heavy, 0)]
+    assert taken(queue) == [(shop, 0) for shop in shops[: FULL // 100]]
+
+
 def test_what_fits_into_one_command_goes_in_the_order_of_arrival(queue: WriteQueue) -> None:
     outlets = [Collected() for _ in range(10)]
     for outlet in outlets:

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 
 import msgspec
+import pytest
 
 from raftpay.fronts.rpc_calls import RpcCall
 from raftpay.ledger import (
@@ -332,7 +333,12 @@ def test_while_sealing_is_behind_a_few_payments_and_all_reads_pass(run_cluster: 
     run_scenario(scenario)
 
 
-def test_steady_payments_overtake_a_full_batch_but_do_not_starve_it(run_cluster: RunCluster) -> None:
+def test_steady_payments_overtake_a_full_batch_but_do_not_starve_it(
+    run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # One command in flight, however long round trips take on a busy machine.
+    monkeypatch.setattr("raftpay.service.group_commit.ROUND_TRIP_STEP_US", 10**9)
+
     async def scenario() -> None:
         async with run_cluster(SLOW + "[commit]\ncommand_events_max = 16\n") as cluster:
             leader = await cluster.leader()
