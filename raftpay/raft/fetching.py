@@ -59,7 +59,7 @@ class Fetching:
     offer: what is being fetched, from this leader; None for nothing. is_reading: the snapshot is here, and being read
         or loaded. lacking: files that belong to it and are still to be requested. verifying: files of history that
         have arrived and are not yet in place, by the name of their part. damaged: the peers that gave corrupt copies,
-        by file name.
+        by file name. rejected: the digest of a snapshot that had wrong books, and when to try it again.
     """
 
     store: SnapshotStore
@@ -75,10 +75,12 @@ class Fetching:
     verifying: set[str] = field(default_factory=set)
     damaged: dict[str, set[str]] = field(default_factory=dict)
     not_before_s: float = float("-inf")
+    rejected: tuple[bytes, float] = (b"", float("-inf"))
 
     def offered(self, leader: str, offer: SnapshotOffer) -> None:
         """A leader offers a snapshot newer than the applied state: fetch it, unless that is already in progress."""
-        if self.is_reading or now() < self.not_before_s:
+        digest, again_s = self.rejected
+        if self.is_reading or now() < self.not_before_s or (offer.digest == digest and now() < again_s):
             return
         if self.offer is not None:
             if (self.leader, self.offer.digest) == (leader, offer.digest):
@@ -207,7 +209,8 @@ class Fetching:
             elif isinstance(error, CorruptionError):
                 logger.warning("fetched snapshot rejected error=%s", error)
                 if written.info is not None:
-                    self.not_before_s = now() + RETRY_S
+                    # Others are fetched at once: the cluster may need this node to tell whose books are right.
+                    self.rejected = offer.digest, now() + RETRY_S
                 else:
                     self.files.send(self.leader, FileDamaged(snapshot_name(offer.index, offer.snapshot_term)))
                 self.abandon()

@@ -19,7 +19,7 @@ logger = logging.getLogger("raftpay.raft")
 _CANNOT_SERVE_EVERY_S: Final = 5.0
 # One with a wrong clock asks less often: it gives commands the right time all the same.
 _WRONG_CLOCK_EVERY_S: Final = 60.0
-# A member being filled refuses a snapshot of wrong books, and asks again after RETRY_S: each leader has time for that.
+# A member being filled asks again after RETRY_S if a file could not be had: each leader has time for that.
 _DOUBT_EVERY_S: Final = RETRY_S + 1.0
 # If all clocks are set at once, the leader learns of the others' a moment later.
 _WRONG_CLOCK_MIN_S: Final = 0.5

@@ -542,6 +542,31 @@ def test_a_snapshot_of_wrong_books_is_not_used_and_asked_for_again_later(
     lab.check_outcome()
 
 
+def test_after_a_snapshot_of_wrong_books_another_one_is_fetched_at_once(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Seed 132002961 of five nodes: the next leader's had to wait for five seconds, too."""
+    leave_behind(lab)
+    refused_s = list[float]()
+
+    def refuse(_machine: ListMachine, _chunks: Iterable[bytes]) -> Callable[[], object]:
+        refused_s.append(lab.clock.now_s)
+        raise CorruptionError("the balances do not follow from the transfers")
+
+    behind = lab.start("n3")
+    with monkeypatch.context() as patch:
+        patch.setattr(ListMachine, "load", refuse)
+        lab.connect_all()
+        lab.run_s(1.0)
+
+    lab.members["n1"].snapshots.is_wanted = True
+    write(lab, 1)
+    lab.run_s(1.0)
+
+    assert lab.clock.now_s < refused_s[0] + RETRY_S
+    assert behind.applied == lab.members["n1"].applied
+
+
 def test_a_power_loss_does_not_bring_back_a_snapshot_of_wrong_books(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     """Seed 7000138 of five nodes: the next start took it for the node's own, and refused."""
     leave_behind(lab)
