@@ -164,15 +164,26 @@ def pay_until_snapshot(cluster: LocalCluster, name: str, paid: Paid) -> int:
     return paid.count - count
 
 
+def pay_short_of_snapshot(cluster: LocalCluster, name: str, paid: Paid) -> int:
+    """Returns how many transfers came after the node's last snapshot.
+
+    Snapshots follow sealing, so their distances differ: if one comes too early, try again with fewer transfers.
+    """
+    count = max(pay_until_snapshot(cluster, name, paid) for _ in range(3))
+    while True:
+        snapshot_index, count = cluster.wait_answer(name).snapshot_index, int(BEHIND_SNAPSHOT * count)
+        run_load(pay_more(cluster.addresses, paid, count))
+        time.sleep(REST_S)
+        if cluster.wait_answer(name).snapshot_index == snapshot_index:
+            return count
+        pay_until_snapshot(cluster, name, paid)
+
+
 def measure_restarts(cluster: LocalCluster, paid: Paid, figures: dict[str, object]) -> None:
     """The killed node has much to apply again: it is killed when nearly all is written that makes a snapshot due."""
     name = follower_of(cluster)
-    # It takes two until they come at even distances.
-    *_, distance = (pay_until_snapshot(cluster, name, paid) for _ in range(3))
-    snapshot_index = cluster.wait_answer(name).snapshot_index
-    run_load(pay_more(cluster.addresses, paid, int(BEHIND_SNAPSHOT * distance)))
-    time.sleep(REST_S)
-    assert cluster.wait_answer(name).snapshot_index == snapshot_index, "too little is left to apply again"
+    figures["transfers to apply again"] = count = pay_short_of_snapshot(cluster, name, paid)
+    print(f"{count:,} transfers are in no snapshot", flush=True)
     index = applied_index(cluster)
     for how, end in (("SIGKILL", cluster.kill), ("a clean stop", cluster.stop_node)):
         wait_back(cluster, name, index)
