@@ -378,9 +378,10 @@ class SimDisk:
         inode.put(bytes((byte ^ 1 << bit,)), offset)
 
     def fail_sectors(self, name: str, offset: int, size: int) -> None:
-        """Make the sectors of these bytes unreadable until they are rewritten."""
+        """Make the sectors of these bytes unreadable until they are rewritten, as far as the file reaches."""
         self.strikes += 1
-        self._names[name].bad_sectors.update(_sectors(offset, offset + size))
+        inode = self._names[name]
+        inode.bad_sectors.update(_sectors(offset, min(offset + size, inode.size)))
 
     # ---- the effects of the faults, for observers of the code under test
 

@@ -396,3 +396,17 @@ def test_what_power_was_lost_with_is_never_taken_for_whole() -> None:
         disk.crash()
 
         assert (disk.damaged(), disk.right_bytes("a")) == ({"a"}, None)
+
+
+def test_sectors_beyond_the_end_of_a_file_do_not_damage_it() -> None:
+    """Seed 133012375 of the simulator: an intact file counted as damaged for ever, and no scrub could find why."""
+    disk = SimDisk()
+    file = disk.create("a")
+    file.pwrite(bytes(600), 0)
+    disk.fail_sectors("a", 550, 4096)
+    assert disk.damaged() == {"a"}
+
+    file.pwrite(bytes(600), 500)
+    file.fdatasync()
+
+    assert disk.damaged() == set()
