@@ -25,6 +25,7 @@ from raftpay.ops.local import LocalCluster
 from raftpay.ops.picture.svg import render
 from raftpay.ops.picture.timeline import Ack
 from raftpay.payments import Acknowledgement, Noun, PayOptions, Summary, pay_file
+from raftpay.payments.crew import BATCHES_A_WORKER
 from raftpay.payments.sample import Sample, SampleOptions, write_sample
 
 PAYMENTS_MIN: Final = 300
@@ -61,8 +62,8 @@ class DemoOptions:
 
     @property
     def batch(self) -> int:
-        """Payments per request: so few that some come before, between and after the kill and the restart."""
-        return min(_BATCH_MAX, self.payments // 6)
+        """Payments per request: so few that each third of the file has more requests than the workers hold at once."""
+        return max(1, min(_BATCH_MAX, self.payments // 3 // (self.workers * BATCHES_A_WORKER + 1)))
 
 
 @dataclass(frozen=True, slots=True)

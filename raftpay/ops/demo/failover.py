@@ -47,14 +47,19 @@ class Failover:
         self._start_at = start_at
         self._is_time_to_kill = threading.Event()
         self._is_time_to_start = threading.Event()
+        self._is_election_over = threading.Event()
         self._is_abandoned = threading.Event()
 
     def acknowledged(self, total: int) -> None:
-        """Report how many payments are acknowledged so far."""
+        """Report how many payments are acknowledged so far. From `start_at` on, wait here until the election is over.
+
+        Otherwise a busy machine could pay a small file to its end before the kill, which would prove nothing.
+        """
         if total >= self._kill_at:
             self._is_time_to_kill.set()
         if total >= self._start_at:
             self._is_time_to_start.set()
+            self._is_election_over.wait()
 
     def abandon(self) -> None:
         """Make `run` raise soon, because the payments have ended early."""
@@ -67,9 +72,12 @@ class Failover:
 
         Raises LocalClusterError if no leader is elected, the node does not come back, or `abandon` was called.
         """
-        self._wait(self._is_time_to_kill)
-        moments = self._kill()
-        self._await_election(moments)
+        try:
+            self._wait(self._is_time_to_kill)
+            moments = self._kill()
+            self._await_election(moments)
+        finally:
+            self._is_election_over.set()
         self._wait(self._is_time_to_start)
         moments.started_at = time.monotonic()
         self._cluster.start_node(moments.killed)

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 import uuid
 from pathlib import Path
 from xml.etree import ElementTree
@@ -13,8 +14,9 @@ from xml.etree import ElementTree
 import pytest
 
 from raftpay.errors import ConfigError
-from raftpay.ops.demo.drill import PAYMENTS_MIN, DemoOptions
+from raftpay.ops.demo.drill import PAYMENTS_MIN, Audience, DemoOptions, run_demo
 from raftpay.ops.demo.folder import MARKER_NAME, taken
+from raftpay.ops.local import LocalCluster
 
 DEADLINE_S = 60.0
 # A mark by which a test knows the processes that it has started.
@@ -65,7 +67,6 @@ def wait_for_line(process: subprocess.Popen[str], part: str) -> None:
 
 def test_a_small_demo_proves_its_books_and_leaves_nothing_running(tmp_path: Path) -> None:
     out, token = tmp_path / "out", uuid.uuid4().hex
-    # Enough that some are acknowledged after the election, however late that is noticed.
     payments = 3000
     process = demo(out, "--payments", str(payments), "--seed", "7", "--json", token=token)
 
@@ -98,7 +99,24 @@ def test_a_small_demo_proves_its_books_and_leaves_nothing_running(tmp_path: Path
 def test_a_demo_of_few_payments_goes_in_small_requests() -> None:
     sizes = [DemoOptions(Path("out"), payments=payments).batch for payments in (PAYMENTS_MIN, 100_000)]
 
-    assert sizes == [50, 250]
+    assert sizes == [20, 250]
+
+
+def test_the_last_payments_wait_for_a_kill_that_comes_late(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    kill = LocalCluster.kill
+
+    def kill_late(cluster: LocalCluster, name: str) -> None:
+        time.sleep(1.0)
+        kill(cluster, name)
+
+    monkeypatch.setattr(LocalCluster, "kill", kill_late)
+    options = DemoOptions(tmp_path / "out", payments=PAYMENTS_MIN, accounts=100)
+
+    result = run_demo(options, Audience(say=print, paid=print))
+
+    assert result.is_good
+    assert result.failover.elected_s < result.failover.paid_s
+    assert result.failover.silence is not None
 
 
 def test_a_demo_that_is_interrupted_leaves_nothing_running(tmp_path: Path) -> None:
