@@ -35,7 +35,8 @@ def test_a_compiled_and_a_pure_node_agree_in_every_digest(tmp_path: Path, monkey
         for batch in range(BATCHES):
             client.create_transfers([Transfer(f"t{batch}-{n}", "a", "b", n) for n in range(BATCH)])
 
-        compiled = {name: status.is_compiled for name in cluster.names if (status := cluster.probe(name))}
+        # The pure node is still at work on these, and may take seconds to answer.
+        compiled = {name: cluster.wait_answer(name, timeout_s=DEADLINE_S).is_compiled for name in cluster.names}
         assert compiled == {name: native.IS_COMPILED and name != pure for name in cluster.names}
         books = check_books(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=DEADLINE_S)
         assert (books.unreachable, books.is_balanced, books.has_equal_digests) == ([], True, True)
