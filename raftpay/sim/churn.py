@@ -27,12 +27,15 @@ class Churn:
         self._founders = founders
         # The leaders that were asked to add a node and have not answered. A stalled one has not even logged it.
         self._adding: list[tuple[str, SimNode, Life]] = []
+        # Nodes that have their own disk again. A leader may have yet to read the hello of the one that stood in for it.
+        self.remounted: set[str] = set()
         # Changes that were acknowledged.
         self.added = self.removed = 0
 
     def may_lose(self, name: str) -> bool:
         """Whether this node's disk may be lost now, in addition to those already damaged."""
-        unsound = {member.name for member in self._members if not member.is_sound} | {name}
+        self.remounted -= {member.name for member in self._members if _is_led(member)}
+        unsound = {member.name for member in self._members if not member.is_sound} | self.remounted | {name}
         known = {member.name: self._possible(member) for member in self._members if member.name not in unsound}
         if not any(known.values()):
             return False
@@ -114,6 +117,10 @@ class Churn:
             member = next(member for member in self._members if member.name == name)
             member.wipe()
             member.is_spare, member.release = True, NEXT_COMMAND_VERSION
+
+
+def _is_led(member: SimNode) -> bool:
+    return member.life is not None and member.life.is_open and member.life.raft.leader is not None
 
 
 def _voters(members: Members) -> int:

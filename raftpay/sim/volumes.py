@@ -67,6 +67,7 @@ class Volumes:
             # Unless that would lose something, what the stand-in has promised meanwhile is lost with it.
             if member.disk is stand_in and self._is_sound(member) and self._churn.may_lose(member.name):
                 self._put_in(member, volume)
+                self._churn.remounted.add(member.name)
 
         return mount
 

@@ -225,6 +225,29 @@ def test_a_disk_is_kept_while_a_change_of_members_that_needs_it_is_on_its_way() 
         simulation.close()
 
 
+def test_no_second_disk_is_lost_while_the_leader_has_yet_to_hear_of_a_missing_volume() -> None:
+    """Seed 133014561: the leader woke up, took the first node's vote, and was left with one voter of two."""
+    simulation = Simulation(Plan(FIRST_SEED, kinds=()), links={})
+    churn, volumes = simulation.faults._churn, simulation.faults._volumes
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+        simulation.begin()
+        simulation._pass_time(2.0, lambda: False)
+        leader = leader_of(simulation.members)
+        unmounted, other = [member for member in simulation.members if member is not leader and not member.is_spare]
+        leader.life.loop.pause()
+        mount = volumes.volume(unmounted, random.Random(0))
+        unmounted.start()
+        simulation._pass_time(2.1, lambda: False)
+        mount()
+
+        assert not churn.may_lose(other.name)
+
+        leader.life.loop.resume()
+        unmounted.start()
+        simulation._pass_time(6.0, lambda: False)
+        assert churn.may_lose(other.name)
+
+
 @pytest.mark.parametrize("seed", [1, 2])
 def test_a_copy_of_a_full_disk_has_room_when_it_is_put_back(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """Seed 692947140240, five nodes: the copy stayed full, and its node never had room for a snapshot."""
