@@ -136,7 +136,8 @@ class Foundation:
             return ""
         if self._log.founding_id:
             return (
-                "the directory is empty, and the cluster exists: its leader fills the directory once there is one. "
+                "the directory was empty, and the cluster exists: its leader fills the directory, which takes a few "
+                "seconds for each million transfers (`raftpay status` shows whether there is a leader). "
                 "If this node's volume is not mounted, stop the node, mount it, and start again"
             )
         missing = f" (not reached yet: {', '.join(self.awaited)})" if self.awaited else ""
