@@ -88,8 +88,7 @@ def check(directory: Path, plan: dict[str, Any], payers: Payers) -> None:  # Any
     with LocalCluster(directory) as new:
         new.wait_ready()
         assert raftpay("open", "--yes", "--config", str(new.config_path)).exit_code == ExitCode.OK
-        status = new.probe(new.wait_leader())
-        assert status is not None
+        status = new.wait_answer(new.wait_leader())
         assert (status.epoch.number, status.epoch.time) == (2, plan["complete_until"])
         with Client(new.addresses) as client:
             ids = list(told)

@@ -79,13 +79,11 @@ def test_a_lost_cluster_comes_back_with_everything_that_was_elsewhere(
 
 
 def test_the_backup_of_a_cluster_in_use_is_restored_beside_it(live: LocalCluster) -> None:
-    before = live.probe(live.wait_leader())
+    before = live.wait_answer(live.wait_leader())
 
     report = drill("restore", "--live", "--config", str(live.config_path))
 
-    after = live.probe(live.wait_leader())
-    assert before is not None
-    assert after is not None
+    after = live.wait_answer(live.wait_leader())
     assert (report["is_good"], report["is_live"], report["cluster_id"]) == (True, True, live.config.cluster_id)
     assert report["findings"][0]["claim"] == "the restored books are those of the running cluster"
     assert (after.transfers, after.accounts) == (before.transfers, before.accounts)
