@@ -5,6 +5,8 @@ from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
 _THREADS: Final = 16
+# A Ctrl-C that goes to another thread, or comes just before a wait, does not end that wait.
+_WAIT_S: Final = 0.1
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -31,7 +33,8 @@ def side_by_side(work: Callable[[_Item], _Result], items: Sequence[_Item]) -> li
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join()
+        while thread.is_alive():
+            thread.join(_WAIT_S)
     if errors:
         raise errors[0]
     return [results[place] for place in range(len(items))]
