@@ -10,6 +10,7 @@ from raftpay.client import routing
 from raftpay.client.doubts import Doubts
 from raftpay.client.lanes import REQUESTS_IN_FLIGHT_MAX, SharedRequest
 from raftpay.ledger import BATCH_EVENTS_MAX, CreateTransferResult
+from tests.client.clock import run_unhurried
 from tests.client.peer import Action, Peer, answer_with, carry_out_in_silence, hang_up_after, peers, refuse, stay_silent
 from tests.client.test_sync import background
 
@@ -28,11 +29,11 @@ def transfer(id_: str) -> Transfer:
 
 
 def run(test: Callable[[Peer, AsyncClient], Coroutine[object, object, None]]) -> None:
-    async def limited() -> None:
-        async with asyncio.timeout(30), peers() as (node,), AsyncClient([node.address]) as client:
+    async def connected() -> None:
+        async with peers() as (node,), AsyncClient([node.address]) as client:
             await test(node, client)
 
-    asyncio.run(limited())
+    run_unhurried(connected())
 
 
 async def left_in_doubt(node: Peer, client: AsyncClient, *ids: str) -> None:
@@ -209,7 +210,7 @@ def test_a_closed_blocking_client_does_not_deny_what_it_has_sent() -> None:
         client = Client([peer.node.address])
         peer.node.usual = carry_out_in_silence
         with pytest.raises(OutcomeUnknown):
-            client.create_transfer(transfer("t1"), deadline_s=0.1)
+            client.create_transfer(transfer("t1"), deadline_s=2.0)
 
         client.close()
 

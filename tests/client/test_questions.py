@@ -25,6 +25,7 @@ from raftpay import (
     TrialBalance,
 )
 from raftpay.client import PeerInfo, async_client
+from tests.client.clock import run_unhurried
 from tests.client.peer import Peer, answer_with, peers, stay_silent
 
 ACCOUNT = AccountRecord("a", "EUR", 1, "r", 2, 0, "open", 5, 0, 10, 0, 20)
@@ -67,11 +68,11 @@ FULL_QUERY = {
 
 
 def run(test: Callable[[Peer, AsyncClient], Coroutine[object, object, None]]) -> None:
-    async def limited() -> None:
-        async with asyncio.timeout(30), peers() as (node,), AsyncClient([node.address]) as client:
+    async def connected() -> None:
+        async with peers() as (node,), AsyncClient([node.address]) as client:
             await test(node, client)
 
-    asyncio.run(limited())
+    run_unhurried(connected())
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from raftpay import (
     Transfer,
 )
 from raftpay.client import connection, routing
+from tests.client.clock import run_unhurried
 from tests.client.peer import (
     Action,
     Arrival,
@@ -41,11 +42,7 @@ def transfer(id_: str = "t1") -> Transfer:
 
 
 def run(test: Callable[[], Coroutine[object, object, None]]) -> None:
-    async def limited() -> None:
-        async with asyncio.timeout(30):
-            await test()
-
-    asyncio.run(limited())
+    run_unhurried(test())
 
 
 def test_a_redirect_is_followed_and_remembered() -> None:

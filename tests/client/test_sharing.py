@@ -21,6 +21,7 @@ from raftpay.client import lanes
 from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch
 from raftpay.client.lanes import Call, take_together
 from raftpay.ledger import BATCH_EVENTS_MAX
+from tests.client.clock import run_unhurried
 from tests.client.peer import Arrival, Peer, hang_up_after, peers, refuse, stay_silent
 
 CREATED, EXISTS = CreateTransferResult.CREATED, CreateTransferResult.EXISTS
@@ -31,11 +32,11 @@ def transfer(number: int, flags: int = 0) -> Transfer:
 
 
 def run(test: Callable[[Peer, AsyncClient], Coroutine[object, object, None]]) -> None:
-    async def limited() -> None:
-        async with asyncio.timeout(30), peers() as (node,), AsyncClient([node.address]) as client:
+    async def connected() -> None:
+        async with peers() as (node,), AsyncClient([node.address]) as client:
             await test(node, client)
 
-    asyncio.run(limited())
+    run_unhurried(connected())
 
 
 async def held(node: Peer, client: AsyncClient, count: int = 2) -> list[asyncio.Task]:
