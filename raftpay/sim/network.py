@@ -41,7 +41,8 @@ class _Link:
     epoch: number of the newest dial, unique in the run. queue: sent and not arrived, with the time of arrival; a
         message None is the end of the connection. is_broken: what is sent now is lost. is_stuck: something sent is not
         acknowledged. is_orphan: the other side lost power; it will refuse everything once it is back. outbox: messages
-        waiting for the link; is_sending: it is busy. refusal: the other side's latest reason for refusing this one.
+        waiting for the link, the last since written_s; is_sending: it is busy. refusal: the other side's latest reason
+        for refusing this one.
     """
 
     sender: str
@@ -57,6 +58,7 @@ class _Link:
     is_orphan: bool = False
     hello: Hello | None = None
     outbox: Outbox = field(default_factory=Outbox)
+    written_s: float = 0.0
     is_sending: bool = False
     refusal: str = ""
 
@@ -332,6 +334,7 @@ class Network:
             self._push(link, self._encoded[1])
         else:
             link.outbox.put(Lane.URGENT if wire.is_deep else lane, [self._encoded[1]])
+            link.written_s = self._schedule.moment_s
             if not link.is_sending:
                 self._send_next(link, link.epoch)
 
@@ -345,10 +348,12 @@ class Network:
             return
         wire = self.wires[link.sender, link.receiver]
         lasts_s = max(0, len(payload) - FREE_BYTES) / (wire.narrow_bytes_s if self.is_narrow else wire.bytes_s)
+        # A sender that is stalled within its iteration has, by its own clock, not written it yet.
+        waits_s = max(0.0, link.written_s - self._schedule.now_s)
         for number in range(1, int(lasts_s / PART_S) + 1):
-            part_s = number * PART_S + self._delay_s(link.sender, link.receiver)
+            part_s = waits_s + number * PART_S + self._delay_s(link.sender, link.receiver)
             self._schedule.after(part_s, self._part_arrives, link, epoch)
-        self._schedule.after(lasts_s, self._sent, link, epoch, payload)
+        self._schedule.after(waits_s + lasts_s, self._sent, link, epoch, payload)
 
     def _sent(self, link: _Link, epoch: int, payload: bytes) -> None:
         if link.epoch == epoch and link.is_sending:

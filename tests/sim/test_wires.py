@@ -1,11 +1,13 @@
 """Long and narrow lines in the simulator: what they show, and that it fails where the remedy is missing."""
 
+from contextlib import closing
+
 import pytest
 
 from raftpay.raft import files
 from raftpay.raft.determinism import clock_replaced
 from raftpay.raft.elections import Elections
-from raftpay.raft.messages import Message
+from raftpay.raft.messages import FileChunk, Message
 from raftpay.sim import network, wires
 from raftpay.sim.run import Plan, Simulation
 from raftpay.sim.trace import ViolationError
@@ -49,6 +51,26 @@ def test_heartbeats_that_do_not_overtake_entries_are_missed(monkeypatch: pytest.
     monkeypatch.setattr(network, "lane_of", one_lane)
 
     assert any(is_deposed(seed) for seed in SEEDS if seed not in DEEP)
+
+
+def test_what_is_sent_after_a_stall_does_not_arrive_before_its_end() -> None:
+    """Seed 135004663: a heartbeat was answered before it was sent, and made a read look newer than it was."""
+    lines: list[str] = []
+    simulation = Simulation(Plan(DEEP[0], kinds=()), on_line=lines.append)
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+        simulation.begin()
+        simulation._pass_time(simulation.schedule.now_s + 1.0, lambda: False)
+        host, end_s = simulation.network._hosts["n1"], simulation.schedule.now_s + 0.5
+
+        def stall_and_send() -> None:
+            host.loop.spend(0.5)
+            simulation.network.send(host.links["n2"], FileChunk("archive/late", 0, 1, b"x"))
+
+        host.loop.deliver(stall_and_send)
+        simulation._pass_time(end_s + 2.0, lambda: False)
+
+    (arrival,) = (line for line in lines if "archive/late" in line)
+    assert float(arrival.split()[0]) > end_s
 
 
 def seconds_to_fill_an_empty_node(monkeypatch: pytest.MonkeyPatch) -> tuple[float, float]:
