@@ -2,7 +2,10 @@
 
 import asyncio
 import selectors
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+
+from raftpay import AsyncClient
+from tests.client.peer import Peer, peers
 
 LIMIT_S = 30.0
 
@@ -30,3 +33,13 @@ def run_unhurried(test: Coroutine[object, object, None]) -> None:
     """Like asyncio.run, for a test whose peers are all on its own loop."""
     with asyncio.Runner(loop_factory=_Loop) as runner:
         runner.run(asyncio.wait_for(test, LIMIT_S))
+
+
+def run(test: Callable[[Peer, AsyncClient], Coroutine[object, object, None]]) -> None:
+    """The same for a test of one node and its client."""
+
+    async def connected() -> None:
+        async with peers() as (node,), AsyncClient([node.address]) as client:
+            await test(node, client)
+
+    run_unhurried(connected())

@@ -1,7 +1,7 @@
 """An error is true of the transfer: what may have happened once is never said not to have happened."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 
 import pytest
 
@@ -10,8 +10,8 @@ from raftpay.client import routing
 from raftpay.client.doubts import Doubts
 from raftpay.client.lanes import REQUESTS_IN_FLIGHT_MAX, SharedRequest
 from raftpay.ledger import BATCH_EVENTS_MAX, CreateTransferResult
-from tests.client.clock import run_unhurried
-from tests.client.peer import Action, Peer, answer_with, carry_out_in_silence, hang_up_after, peers, refuse, stay_silent
+from tests.client.clock import run
+from tests.client.peer import Action, Peer, answer_with, carry_out_in_silence, hang_up_after, refuse, stay_silent
 from tests.client.test_sync import background
 
 EXCEEDS_CREDITS = int(CreateTransferResult.EXCEEDS_CREDITS)
@@ -26,14 +26,6 @@ def one_attempt_a_call(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def transfer(id_: str) -> Transfer:
     return Transfer(id_, "a", "b", 100)
-
-
-def run(test: Callable[[Peer, AsyncClient], Coroutine[object, object, None]]) -> None:
-    async def connected() -> None:
-        async with peers() as (node,), AsyncClient([node.address]) as client:
-            await test(node, client)
-
-    run_unhurried(connected())
 
 
 async def left_in_doubt(node: Peer, client: AsyncClient, *ids: str) -> None:

@@ -25,8 +25,8 @@ from raftpay import (
     TrialBalance,
 )
 from raftpay.client import PeerInfo, async_client
-from tests.client.clock import run_unhurried
-from tests.client.peer import Peer, answer_with, peers, stay_silent
+from tests.client.clock import run
+from tests.client.peer import Peer, answer_with, stay_silent
 
 ACCOUNT = AccountRecord("a", "EUR", 1, "r", 2, 0, "open", 5, 0, 10, 0, 20)
 TRANSFER = TransferRecord("t", "a", "b", 7, "EUR", 1, "r", 0, "", 0, 9, "")
@@ -65,14 +65,6 @@ FULL_QUERY = {
     "newest_first": False,
     "cursor": "",
 }
-
-
-def run(test: Callable[[Peer, AsyncClient], Coroutine[object, object, None]]) -> None:
-    async def connected() -> None:
-        async with peers() as (node,), AsyncClient([node.address]) as client:
-            await test(node, client)
-
-    run_unhurried(connected())
 
 
 @pytest.mark.parametrize(

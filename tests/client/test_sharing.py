@@ -3,7 +3,7 @@
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 
 import pytest
 
@@ -21,22 +21,14 @@ from raftpay.client import lanes
 from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch
 from raftpay.client.lanes import Call, take_together
 from raftpay.ledger import BATCH_EVENTS_MAX
-from tests.client.clock import run_unhurried
-from tests.client.peer import Arrival, Peer, hang_up_after, peers, refuse, stay_silent
+from tests.client.clock import run
+from tests.client.peer import Arrival, Peer, hang_up_after, refuse, stay_silent
 
 CREATED, EXISTS = CreateTransferResult.CREATED, CreateTransferResult.EXISTS
 
 
 def transfer(number: int, flags: int = 0) -> Transfer:
     return Transfer(f"t{number}", "a", "b", 100, flags=flags)
-
-
-def run(test: Callable[[Peer, AsyncClient], Coroutine[object, object, None]]) -> None:
-    async def connected() -> None:
-        async with peers() as (node,), AsyncClient([node.address]) as client:
-            await test(node, client)
-
-    run_unhurried(connected())
 
 
 async def held(node: Peer, client: AsyncClient, count: int = 2) -> list[asyncio.Task]:
