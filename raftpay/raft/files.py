@@ -93,6 +93,7 @@ class Files:
     """The files that one node fetches and serves. disk: None if there is only a journal. connected: peers that can be
     asked now.
 
+    is_reached: whether messages to a peer are sent; it need not be a member.
     on_damaged: called with the name of a local file that is unreadable, or arrived corrupt at a peer.
     """
 
@@ -101,11 +102,15 @@ class Files:
     options: SnapshotOptions
     send: Send
     connected: Callable[[], Sequence[str]]
+    is_reached: Callable[[str], bool] = lambda peer: True
     on_damaged: Callable[[str], None] = lambda name: None
     downloads: list[Download] = field(default_factory=list)
     heard_s: dict[str, float] = field(default_factory=dict)
     # Requests of each peer not yet served, in order.
     waiting: dict[str, deque[FileFetch]] = field(default_factory=dict)
+    # Requests that came while the way back was closed, and when. A peer asks as soon as it has accepted our call, which
+    # may be before we learn that it has.
+    early: dict[str, deque[tuple[float, FileFetch]]] = field(default_factory=dict)
     rate: Rate = field(init=False)
 
     def __post_init__(self) -> None:
@@ -125,6 +130,8 @@ class Files:
 
     def received(self, peer: str, message: FileFetch | FileChunk | FileDamaged) -> None:
         match message:
+            case FileFetch() if not self.is_reached(peer):
+                self.early.setdefault(peer, deque(maxlen=WAITING_MAX)).append((now(), message))
             case FileFetch():
                 self.waiting.setdefault(peer, deque(maxlen=WAITING_MAX)).append(message)
                 self._serve()
@@ -136,6 +143,10 @@ class Files:
     def reconnected(self, peer: str) -> None:
         """Whatever was in flight to or from the peer may be lost."""
         self.waiting.pop(peer, None)
+        if peer in self.early and self.is_reached(peer):
+            for asked_s, message in self.early.pop(peer):
+                if now() - asked_s <= TIMEOUT_S:
+                    self.received(peer, message)
         for download in self.downloads:
             if download.peers[0] == peer:
                 download.asked_bytes = download.have_bytes

@@ -98,6 +98,7 @@ class RaftNode:
             SnapshotOptions() if snapshots is None else snapshots.options,
             self._transport.send,
             lambda: [peer.name for peer in self.peers() if peer.is_connected],
+            lambda peer: peer in self._engine.stock.reached,
         )
         self.snapshots: Snapshots | None = None
         if snapshots is not None:
@@ -389,8 +390,8 @@ class RaftNode:
         self._driver.act(self._engine.introduced, hello)
 
     def _connected(self, peer: str) -> None:
-        self.files.reconnected(peer)
         self._driver.act(self._engine.connected, peer)
+        self._driver.act(self.files.reconnected, peer)
 
     def _received(self, peer: str, message: Message) -> None:
         if isinstance(message, FILE_MESSAGES):

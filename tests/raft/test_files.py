@@ -66,6 +66,26 @@ def test_a_peer_that_has_none_or_is_silent_is_passed_over() -> None:
     assert (bytes(data), givers) == (CONTENT, ["n4"])
 
 
+@pytest.mark.parametrize(("late_s", "expected"), [(0.01, ["n2"]), (TIMEOUT_S + 1, [])])
+def test_a_request_waits_for_the_way_back_unless_it_has_been_given_up(late_s: float, expected: list[str]) -> None:
+    """Seed 137005218: the answer was dropped, and the follower waited five seconds for it, and five more to retry."""
+    peers, reached = Peers("n1", "n2"), set[str]()
+    peers.give("n2")
+    peers.files["n2"].is_reached = reached.__contains__
+    with clock_replaced(lambda: peers.now_s):
+        _, givers = peers.fetch("n1")
+        peers.deliver()
+        peers.files["n2"].reconnected("n1")  # The other way.
+        assert (peers.sent, givers) == ([], [])
+
+        peers.now_s += late_s
+        reached.add("n1")
+        peers.files["n2"].reconnected("n1")
+        peers.deliver()
+
+    assert givers == expected
+
+
 def test_what_nobody_has_is_said_to_be_nowhere() -> None:
     peers = Peers("n1", "n2")
     with clock_replaced(lambda: peers.now_s):

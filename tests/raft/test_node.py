@@ -17,6 +17,8 @@ from raftpay.errors import (
     UnreadableError,
 )
 from raftpay.raft import RaftNode, RaftOptions, handover
+from raftpay.raft.files import entry_name
+from raftpay.raft.messages import FileFetch
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions
@@ -120,6 +122,28 @@ def test_a_proposal_is_applied_on_every_member_and_answered_with_its_result(tmp_
         assert result == b"MONEY"
         for member in group.members.values():
             await group.wait_applied(member, b"money")
+
+    with_group(tmp_path, test)
+
+
+def test_a_peer_that_asks_before_it_can_be_answered_is_answered_then(tmp_path: Path) -> None:
+    async def test(group: Group) -> None:
+        leader = await group.leader()
+        await leader.raft.propose(b"money")
+        asker = next(member for member in group.members.values() if member is not leader)
+        name, chunks = asker.options.name, list[bytes]()
+        entry = entry_name(leader.journal.last_index, leader.journal.term_at(leader.journal.last_index))
+        await asker.stop()
+        await group.wait_until(lambda: name not in leader.raft.files.connected())
+        leader.raft.files.received(name, FileFetch(entry, 0, 100))
+
+        await asker.start()
+        files = asker.raft.files
+        files.send = lambda _peer, _message: None  # It does not ask again.
+        files.fetch(entry, 100, lambda data, _: chunks.append(data), lambda _: None, peers=[leader.options.name])
+        await group.wait_until(lambda: bool(chunks))
+
+        assert chunks[0].endswith(b"money")
 
     with_group(tmp_path, test)
 
