@@ -6,7 +6,7 @@ digests are just numbers.
 """
 
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from raftpay.errors import WrongBooksError
@@ -22,13 +22,14 @@ IsMajority = Callable[[Iterable[str]], bool]
 @dataclass(slots=True)
 class Doubt:
     """Members differ, and no majority agrees. left: how many later samples must agree, so that everything is
-    compared.
+    compared. replaced: those of them that have lost their disks since.
     """
 
     index: int
     names: list[str]
     since_s: float
     left: int
+    replaced: set[str] = field(default_factory=set)
 
 
 class Books:
@@ -76,6 +77,11 @@ class Books:
             _forget(self._told)
         self._check()
 
+    def note_replaced(self, peer: str) -> None:
+        """The peer has come back with another disk, and so without the books that it reported."""
+        if self._doubt is not None:
+            self._doubt.replaced.add(peer)
+
     def _decide(self, index: int, digests: dict[str, int]) -> None:
         doubt = self._doubt
         for digest in set(digests.values()):
@@ -106,6 +112,11 @@ class Books:
         return self._doubt is not None or self._is_leader_in_doubt
 
     @property
+    def is_left_alone(self) -> bool:
+        """Whether of all the books that differed, only this leader's still exist."""
+        return self._doubt is not None and set(self._doubt.names) <= {self._name, *self._doubt.replaced}
+
+    @property
     def doubt(self) -> str:
         """Why this leader must not answer, "" if it may: members differ, and nobody can tell who is right."""
         doubt = self._doubt
@@ -114,7 +125,8 @@ class Books:
         differing = ", ".join(doubt.names)
         return (
             f"the books of {differing} differ after entry {doubt.index}, and no majority agrees: start the members "
-            f"that are down. Or restart {differing}: they then read their books from disk again"
+            f"that are down. Or restart {differing}, but none that has logged a corrupt snapshot or log: they then "
+            "read their books from disk again"
         )
 
 

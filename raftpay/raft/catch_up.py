@@ -10,7 +10,7 @@ from typing import Protocol
 
 from raftpay.errors import CorruptionError
 from raftpay.storage.journal import Journal
-from raftpay.storage.records import REBUILD_ADVICE
+from raftpay.storage.records import REBUILD_ADVICE, without_advice
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore
 from raftpay.storage.state_files import with_listed
 
@@ -39,7 +39,7 @@ def reconcile(journal: Journal, snapshots: SnapshotStore) -> SnapshotInfo | None
             if newest is None
             else f"the newest intact snapshot {newest.name} reaches only to {reached}"
         )
-        damaged = "".join(f"; {reason.removesuffix(f'. {REBUILD_ADVICE}')}" for _, reason in snapshots.damaged)
+        damaged = "".join(f"; {without_advice(reason)}" for _, reason in snapshots.damaged)
         raise CorruptionError(
             f"the journal begins with entry {journal.first_index}, and {found}{damaged}. {REBUILD_ADVICE}"
         )

@@ -179,7 +179,10 @@ class Engine:
     def introduced(self, hello: Hello) -> None:
         """A peer has opened its connection to us, and said who it is."""
         self.replication.note_promises()
-        self.replication.met(hello, is_replaced=self.membership.met(hello))
+        is_replaced = self.membership.met(hello)
+        self.replication.met(hello, is_replaced=is_replaced)
+        if is_replaced:
+            self.notes.books.note_replaced(hello.sender)
         if self.membership.promises.is_broken(hello.known):
             # This node's disk used to hold more. It takes a new incarnation, and starts over as a learner.
             self.membership.renew()
@@ -229,8 +232,10 @@ class Engine:
             self._send_all(self.elections.tick())
             self.applier.advance()
         self._advance_reads()
-        if self.snapshots is not None and not self.notes.books.may_be_wrong:
-            self.snapshots.tick(self.applied_index, now())
+        books, snapshots = self.notes.books, self.snapshots
+        # Books in doubt are written only if they are the last there are. Whoever loads them checks that they add up.
+        if snapshots is not None and (not books.may_be_wrong or (books.is_left_alone and snapshots.has_gap)):
+            snapshots.tick(self.applied_index, now())
 
     def _tick_as_leader(self) -> None:
         self._commit()

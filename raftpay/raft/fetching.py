@@ -18,6 +18,7 @@ from raftpay.raft.files import Download, Files, write_chunk
 from raftpay.raft.messages import FileDamaged, SnapshotOffer
 from raftpay.raft.state_machine import RETRY_S, StateMachine
 from raftpay.storage.background import Done, Steps
+from raftpay.storage.records import without_advice
 from raftpay.storage.snapshots import FOLDER, SnapshotInfo, SnapshotStore, Written, part_name, snapshot_name
 from raftpay.storage.state_files import StateFile
 
@@ -207,7 +208,7 @@ class Fetching:
             if isinstance(error, DiskFullError):
                 self._wait_for_room(error)
             elif isinstance(error, CorruptionError):
-                logger.warning("fetched snapshot rejected error=%s", error)
+                logger.warning("fetched snapshot rejected error=%s", without_advice(error))
                 if written.info is not None:
                     # Others are fetched at once: the cluster may need this node to tell whose books are right.
                     self.rejected = offer.digest, now() + RETRY_S

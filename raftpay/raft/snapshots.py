@@ -16,7 +16,7 @@ from raftpay.raft.determinism import now
 from raftpay.raft.fetching import Fetching, Install
 from raftpay.raft.files import Files
 from raftpay.raft.state_machine import RETRY_S, SnapshotParts
-from raftpay.storage.records import cluster_hash
+from raftpay.storage.records import cluster_hash, without_advice
 from raftpay.storage.snapshots import SnapshotHeader, SnapshotInfo, Written
 
 logger = logging.getLogger("raftpay.raft")
@@ -68,6 +68,11 @@ class Snapshots:
     def is_recent(self) -> bool:
         """Whether that log can be applied again sooner than a snapshot is written."""
         return self.log_bytes <= self.options.log_bytes_max // 8
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether the disk no longer yields the state: the intact log does not reach back to the newest snapshot."""
+        return max(self.compaction.journal.first_index - 1, self.compaction.damaged_index) > self.index
 
     def tick(self, applied_index: int, now_s: float) -> None:
         """Take a snapshot if it is due, and compact the log past the verified one."""
@@ -164,8 +169,8 @@ class Snapshots:
         if self.compaction.pinned == info:
             self.compaction.pinned = None
         if info not in (self.store.newest, self.store.previous):
-            logger.error("corrupt snapshot, no longer offered error=%s", reason)
+            logger.error("corrupt snapshot, no longer offered error=%s", without_advice(reason))
             return
-        logger.error("corrupt snapshot, taking another one error=%s", reason)
+        logger.error("corrupt snapshot, taking another one error=%s", without_advice(reason))
         self.store.lose(info, str(reason))
         self.is_wanted = True

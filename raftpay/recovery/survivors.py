@@ -26,7 +26,7 @@ from raftpay.storage.distrust import check_trusted
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
-from raftpay.storage.records import REBUILD_ADVICE
+from raftpay.storage.records import without_advice
 from raftpay.storage.snapshots import SnapshotStore
 
 
@@ -119,7 +119,7 @@ def _open_log(path: Path, opened: ExitStack) -> RaftLog:
         return RaftLog(journal, HardStateFile.open(disk, cluster_id), snapshot)
     except CorruptionError as error:
         # There may be no peers left to rebuild it from.
-        found = str(error).removesuffix(f". {REBUILD_ADVICE}")
+        found = without_advice(error)
         raise CorruptionError(f"{path}: {found}. Keep this directory as it is, and try without it") from error
 
 

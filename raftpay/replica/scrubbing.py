@@ -18,6 +18,7 @@ from raftpay.operations import ScrubInfo
 from raftpay.replica.scrub_items import Item, Later, Parts, items_of
 from raftpay.storage.background import pause
 from raftpay.storage.disk import Disk
+from raftpay.storage.records import without_advice
 
 logger = logging.getLogger("raftpay.node")
 
@@ -115,10 +116,10 @@ class Scrubbing:
             return
         if item.name not in self._left:
             self._note_found(item.name)
-        log_line(logger, logging.ERROR, "scrub: damaged", file=item.name, error=str(error))
+        log_line(logger, logging.ERROR, "scrub: damaged", file=item.name, error=without_advice(error))
         later = await item.mend(error)
         if later is None and item.is_current() and (error := await self._read(item)) is not None:
-            later = Later(f"it was repaired, and is corrupt again: {error}")
+            later = Later(f"it was repaired, and is corrupt again: {without_advice(error)}")
         if later is None:
             self._left.pop(item.name, None)
             self._note_repaired(item.name)

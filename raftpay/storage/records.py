@@ -52,6 +52,11 @@ REBUILD_ADVICE: Final = (
 )
 
 
+def without_advice(error: object) -> str:
+    """What was found, for a node that goes on or has no peers: a rebuild might throw away the last copy."""
+    return str(error).removesuffix(f". {REBUILD_ADVICE}")
+
+
 def cluster_hash(cluster_id: str) -> int:
     """64 bits that distinguish the files of different clusters."""
     return int.from_bytes(hashlib.sha256(cluster_id.encode()).digest()[:8], "little")

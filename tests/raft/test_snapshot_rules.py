@@ -183,6 +183,65 @@ def test_7_a_snapshot_that_is_damaged_on_its_leaders_disk_is_made_anew(
     lab.check_outcome()
 
 
+def test_7_a_node_that_goes_on_does_not_ask_to_be_rebuilt(lab: Lab, caplog: pytest.LogCaptureFixture) -> None:
+    """Its memory may have the last copy."""
+    leave_behind(lab)
+    flipped(lab.disks["n1"], newest_of_leader(lab))
+
+    lab.start("n3")
+    lab.connect_all()
+    lab.run_s(3)
+
+    assert "fetched snapshot rejected" in caplog.text
+    assert "corrupt snapshot, taking another one" in caplog.text
+    assert "rebuild" not in caplog.text
+
+
+def doubt_books(lab: Lab) -> None:
+    """Those of n1 and n2 differ."""
+    for digest, name in enumerate(("n1", "n2"), 1):
+        engine = lab.members[name].engine
+        engine.notes.books.sampled(engine.applied_index, digest)
+    lab.run_s(0.5)
+    assert lab.members["n1"].engine.notes.books.may_be_wrong
+
+
+def test_7_books_in_doubt_replace_a_damaged_snapshot_once_no_others_are_left(lab: Lab) -> None:
+    """Seed 136000862: the leader's memory had the last copy, and it neither wrote it nor filled its followers."""
+    leave_behind(lab)
+    doubt_books(lab)
+    snapshots = lab.members["n1"].snapshots
+    assert snapshots is not None
+    for info in (snapshots.store.previous, snapshots.store.newest):
+        flipped(lab.disks["n1"], info)
+        snapshots.doubt(info.name)
+    lab.start("n3")
+    lab.connect_all()
+    lab.run_s(3)
+    assert snapshots.index == 0, "n2 may be right, and n3 must not be filled with other books"
+
+    lab.wipe("n2")
+    lab.run_s(3)
+
+    assert lab.members["n2"].applied == lab.members["n3"].applied == lab.members["n1"].applied
+
+
+def test_7_the_last_books_in_doubt_are_not_written_while_the_disk_has_older_ones(lab: Lab) -> None:
+    leave_behind(lab)
+    write(lab, 1)
+    doubt_books(lab)
+    snapshots, newest = lab.members["n1"].snapshots, newest_of_leader(lab)
+    assert snapshots is not None
+    assert newest.index < lab.members["n1"].engine.applied_index
+
+    snapshots.is_wanted = True
+    lab.wipe("n2")
+    lab.run_s(1)
+
+    assert lab.members["n1"].engine.notes.books.is_left_alone
+    assert newest_of_leader(lab) == newest
+
+
 def test_7_a_damaged_snapshot_that_only_a_follower_needs_is_replaced_by_the_newest(lab: Lab) -> None:
     """Two newer ones had been taken since it was first offered; the follower fetched it again and again."""
     leave_behind(lab)
