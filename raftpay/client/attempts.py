@@ -36,6 +36,7 @@ async def carry(
     ending: the result of the first attempt, if there was one already.
     Raises NotCommitted, OutcomeUnknown or Rejected if another attempt would be wrong.
     """
+    effort.begin()
     try:
         while True:
             step = await _attempt(connections, effort, make_params) if ending is None else judge(effort, ending)

@@ -2,7 +2,8 @@
 
 A killed process's connections break at once. Those of a stopped or unreachable one stay open and silent, and waiting
 until they count as lost would take seconds. So the other nodes are asked. The silent connection is closed only if
-another node says that it leads itself: a leader that is merely slow keeps its clients.
+another node says that it leads itself: a leader that is merely slow keeps its clients. So does a follower that a caller
+has asked by its address: that another node leads says nothing about it.
 """
 
 import asyncio
@@ -43,7 +44,7 @@ class Inquiry:
             if named is None or named == silent.address:
                 continue
             leader = status if named == address else await self._status(named, silent)
-            if leader is not None and leader.is_ready:
+            if leader is not None and leader.is_ready and not self._router.is_chosen(silent.address):
                 self._router.name_leader(named, by=silent.address)
                 silent.abort(f"it is silent, and {leader.name} leads now")
                 return

@@ -96,6 +96,8 @@ class Router:
         self._seekers: dict[Effort, None] = {}
         # Called once, when it is found.
         self.on_found: dict[Callable[[], None], None] = {}
+        # Efforts in progress that are for one node only, with its address.
+        self.aimed: dict[Effort, str] = {}
 
     def first_seeker(self, effort: "Effort") -> "Effort":
         """Count the effort among those looking for the leader, and return the first of them."""
@@ -124,6 +126,10 @@ class Router:
             if self._addresses[self._turn] in (near or untried):
                 return self._addresses[self._turn]
         return None
+
+    def is_chosen(self, address: str) -> bool:
+        """Whether a caller waits for this very node, which is not taken for the leader: no other can answer for it."""
+        return address != self.leader and address in self.aimed.values()
 
     def others(self, address: str) -> list[str]:
         """All known addresses but this one."""
@@ -199,6 +205,11 @@ class Effort:
     def doubt(self) -> None:
         """An earlier effort for the same action may have happened."""
         self._is_uncertain = True
+
+    def begin(self) -> None:
+        """Attempts follow, and then `end`."""
+        if self._aimed is not None:
+            self.router.aimed[self] = self._aimed
 
     def sent(self) -> None:
         self._is_open = True
@@ -316,6 +327,7 @@ class Effort:
     def end(self) -> None:
         """There will be no more attempts."""
         self.router.stop_seeking(self)
+        self.router.aimed.pop(self, None)
 
     def _pause(self, first_s: float, longest_s: float) -> float:
         """Doubles from round to round, with jitter, so that many clients do not return at the same moment."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 import msgspec
 import pytest
 
-from raftpay import AsyncClient, CreateTransferResult, NodeStatus, Transfer
+from raftpay import AsyncClient, CreateTransferResult, NodeStatus, NotCommitted, Transfer
 from tests.client.peer import Action, Arrival, Peer, answer, hang_up_before, peers, refuse, send_garbage, stay_silent
 from tests.client.test_questions import STATUS
 
@@ -115,6 +115,35 @@ def test_a_leader_that_is_merely_slow_keeps_its_clients(reply: Callable[[Peer, P
         assert (await waiting)[0].result == CREATED
         assert [ids for ids in leader.batches() if ids == ["t1"]] == [["t1"]]
         assert leader.created == ["t0", "t1"]
+
+    run(test)
+
+
+def test_a_slow_follower_that_is_asked_by_its_address_is_waited_for() -> None:
+    async def test(leader: Peer, other: Peer, client: AsyncClient) -> None:
+        leader.usual, other.usual = tell(status_of(leader)), stay_silent
+        slow = status_of(leader, name="slow", role="follower", is_ready=False)
+        waiting = asyncio.create_task(client.status(address=other.address))
+
+        await leader.wait_until(lambda: asked(leader) >= 2)
+        other.arrivals[-1].answer_with(slow)
+
+        assert await waiting == slow
+        assert not client._router.aimed
+
+    run(test)
+
+
+def test_a_silent_leader_is_left_although_it_is_also_asked_by_its_address() -> None:
+    async def test(leader: Peer, other: Peer, client: AsyncClient) -> None:
+        leader.usual, other.usual = stay_silent, tell(status_of(other))
+        waiting = asyncio.create_task(client.status(address=leader.address))
+
+        await client.create_transfers([Transfer("t1", "a", "b", 1)])
+
+        assert other.created == ["t1"]
+        with pytest.raises(NotCommitted, match="it is silent"):
+            await waiting
 
     run(test)
 
