@@ -146,7 +146,8 @@ class Lane:
         self._queue: deque[Call] = deque()
         # Events of queued calls that are still waited for.
         self._waiting_events = 0
-        self._in_flight: set[SharedRequest] = set()
+        # In the order of sending, so that a seed of the simulator always runs the same way.
+        self._in_flight: dict[SharedRequest, None] = {}
         # All calls, and one timer for their deadlines: it is due no later than the first of them.
         self._calls: dict[Call, None] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -178,7 +179,7 @@ class Lane:
         Returns None, with nothing done, unless the other call is on its first attempt and has the lane for itself.
         """
         last = before.shared
-        if last is None or last.sent is None or last.task is not None or self._queue or self._in_flight != {last}:
+        if last is None or last.sent is None or last.task is not None or self._queue or list(self._in_flight) != [last]:
             return None
         (connection, number), call = last.sent, self._new_call(batch, deadline_s)
         shared = self._share([call])
@@ -250,7 +251,7 @@ class Lane:
 
     def _share(self, calls: list[Call]) -> SharedRequest:
         shared = SharedRequest(calls, Effort(self._method, Kind.ONCE, self._router, wants_leader=True), len(calls))
-        self._in_flight.add(shared)
+        self._in_flight[shared] = None
         for call in calls:
             self._waiting_events -= call.batch.count
             call.shared = shared
@@ -325,7 +326,7 @@ class Lane:
             start = end
 
     def _end(self, shared: SharedRequest) -> None:
-        self._in_flight.discard(shared)
+        self._in_flight.pop(shared, None)
         self._is_lone_caller = len(shared.calls) == 1 and not self._queue
         if self._queue and not self._is_flush_due:
             self._flush_soon()

@@ -163,6 +163,26 @@ def test_closing_does_not_deny_what_waits_behind_an_attempt_with_the_same_id() -
     run(test)
 
 
+def test_closing_ends_requests_in_the_order_of_sending(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Seed 136005094 ran in two ways, by where the requests lay in memory. Here the later one lies first."""
+    places: dict[int, int] = {}
+    monkeypatch.setattr(SharedRequest, "__hash__", lambda shared: 7 - places.setdefault(id(shared), len(places)))
+
+    async def test(node: Peer, client: AsyncClient) -> None:
+        node.usual, calls, ended = carry_out_in_silence, [], []
+        for id_ in ("t1", "t2"):
+            calls.append(asyncio.create_task(error_of(client.create_transfer(transfer(id_)))))
+            calls[-1].add_done_callback(ended.append)
+            await node.wait_for_requests(len(calls))
+
+        await client.close()
+        await asyncio.gather(*calls)
+
+        assert ended == calls
+
+    run(test)
+
+
 def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_keeps_their_ids() -> None:
     """Seed 110005121: the deadline and the next attempt came in one turn of the event loop."""
 
