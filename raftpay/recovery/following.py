@@ -44,6 +44,10 @@ _SILENCE_S_MAX: Final = 60.0
 _CLOSING_S_MAX: Final = 3.0
 # Proposed before the event loop has another turn.
 _TURN_ENTRIES: Final = 32
+_NO_OTHER_HEIR: Final = (
+    "This standby is the heir, so no other one can take over. Stop it; once the first cluster is gone or has backed up "
+    "its last entry, restore without [standby] and with another target in [backup], and run `raftpay open`"
+)
 
 
 class _GapError(StorageError):
@@ -227,9 +231,8 @@ class Following:
             blocks = backups.blocks(self._cluster_id, epoch.origin_id)
             found = continuing(blocks, epoch.index) or blocks[-1:]
             if found and found[0].first > epoch.index + 1:
-                raise _GapError(
-                    f"log entry {epoch.index + 1:,} is in no backup, but later ones are. Restore this standby anew"
-                )
+                advice = "Restore this standby anew" if self._claimed_s is None else _NO_OTHER_HEIR
+                raise _GapError(f"log entry {epoch.index + 1:,} is in no backup, but later ones are. {advice}")
         return found
 
     async def _log(self, entries: list[Entry]) -> None:

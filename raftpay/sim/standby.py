@@ -3,7 +3,8 @@
 In some of the runs that back up, its directories are filled from the backups, and its nodes start, under faults of
 their own. Now and then they start with wrong books, as after a bad copy, and an operator has to fill them again. Later
 he lets the standby take over, while payers go on with the addresses of both clusters: by a switch, or by a promotion
-while the first cluster does not reach its backups. It must hold that
+while the first cluster does not reach its backups. If the heir then finds a gap in the backups, he restores them and
+opens the books instead. It must hold that
 1. once the standby may open its books, the first cluster acknowledges nothing that they lack;
 2. the new books have everything up to the time that the standby names, and nothing later of the first cluster's; payers
    are told so, and what `raftpay reconcile` lists is what is missing;
@@ -17,6 +18,7 @@ import asyncio
 import random
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
@@ -55,6 +57,8 @@ BACK_S: Final = (0.0, 3.0)
 AGAIN_S: Final = 0.2
 # Of the standbys.
 WRONG: Final = 0.15
+# What the operator is told if no standby can take over any more.
+RESTORE: Final = "restore without [standby]"
 
 
 class Standby:
@@ -62,6 +66,7 @@ class Standby:
 
     cluster: None until its directories are filled. epoch: with which its books were opened; None before.
     _is_wrong: its books are not those of the first cluster, and nobody has noticed.
+    _is_restored: the heir was given up, and the cluster in its place follows nobody.
     """
 
     def __init__(self, seed: int, first: SimCluster, *, number: int) -> None:
@@ -76,7 +81,7 @@ class Standby:
         self._operator: Program | None = None
         self._begun = FOUNDED
         self._is_wrong = self._rng.random() < WRONG
-        self._is_over = False
+        self._is_over = self._is_restored = False
 
     @property
     def addresses(self) -> list[str]:
@@ -124,6 +129,9 @@ class Standby:
             if books is None or (self._is_wrong and not books.replica.ledger.account_count):
                 schedule.after(AGAIN_S, self._fill)
                 return
+            if self._is_restored and not books.replica.machine.epoch.heir:  # The last entry has yet to be backed up.
+                schedule.after(AGAIN_S, self._fill)
+                return
             if self._is_wrong:
                 books.replica.ledger._books.accounts.limits[0] += 1
             try:
@@ -133,6 +141,8 @@ class Standby:
                 return
         self._trace.note("standby", books.index, f"is_wrong={self._is_wrong}")
         self._vault.way.is_sound = self._is_over
+        if self._is_restored:
+            self._may_open(self._begun[1].time)
         cluster.start()
         cluster.faults.start([fault for fault in self.planned if fault.at_s > schedule.now_s])
         schedule.after(AGAIN_S, self._look)
@@ -151,14 +161,14 @@ class Standby:
             self.names,
             world.settings,
             self._vault,
-            FOLLOWS,
+            None if self._is_restored else FOLLOWS,
         )
         cluster = SimCluster(own, self._rng)
         members = {
             name: Member("sim:1", client_address(name), True, self._rng.getrandbits(62) + 1, NEXT_COMMAND_VERSION)
             for name in self.names
         }
-        fill({member.name: member.disk for member in cluster.members}, members, books, is_standby=True)
+        fill({member.name: member.disk for member in cluster.members}, members, books, is_standby=not self._is_restored)
         self._begun = books.index, books.replica.machine.epoch
         for member in cluster.members:
             member.release = NEXT_COMMAND_VERSION
@@ -170,12 +180,21 @@ class Standby:
             return
         lives = [member.life for member in self.cluster.members]
         followings = [life.service.overview.following() for life in lives if life is not None and life.is_open]
-        if any(info is not None and "estore this standby anew" in info.problem for info in followings):
-            self.cluster.retire()
-            self.cluster, self._is_wrong = None, False
-            self._fill()
+        problems = " ".join(info.problem for info in followings if info is not None)
+        if RESTORE in problems or "estore this standby anew" in problems:
+            self._replace(self.cluster, is_restored=RESTORE in problems)
         else:
             self._first.world.schedule.after(AGAIN_S, self._look)
+
+    def _replace(self, cluster: SimCluster | None, *, is_restored: bool) -> None:
+        """Switch it off for good, unless that has been done, and fill its directories again."""
+        if cluster is None or cluster is not self.cluster:
+            return
+        cluster.retire()
+        self.cluster, self._is_wrong, self._is_restored = None, False, is_restored
+        if is_restored:
+            self._reconnect()
+        self._fill()
 
     # ---- taking over
 
@@ -201,16 +220,26 @@ class Standby:
 
     def _may_open(self, time: int) -> None:
         self._first.world.history.close(time)
-        self._told.is_torn = self._vault.accepts_loss
+        self._told.is_torn = self._vault.accepts_loss or self._is_restored
 
     async def _succeed(self) -> None:
         assert self._operator is not None
         client = self._operator.client
         while self.epoch is None:
+            cluster = self.cluster
             try:
-                await client.take_over(accepts_loss=self._vault.accepts_loss, deadline_s=1.0)
+                if self._is_restored:
+                    await client.open_books(deadline_s=1.0)
+                else:
+                    await client.take_over(accepts_loss=self._vault.accepts_loss, deadline_s=1.0)
                 self.epoch = (await client.opening()).epoch
             except (NotCommitted, OutcomeUnknown):
+                await asyncio.sleep(AGAIN_S)
+            except Rejected as error:
+                # A node that has restarted does not know that its cluster is the heir, and asks for another standby.
+                if RESTORE not in str(error):
+                    raise
+                self._first.world.schedule.after(0.0, partial(self._replace, cluster, is_restored=True))
                 await asyncio.sleep(AGAIN_S)
         self._trace.note("took over", self.epoch)
         self._first.world.schedule.after(self._rng.uniform(*BACK_S), self._reconnect)

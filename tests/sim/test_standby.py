@@ -1,10 +1,13 @@
 """A second simulated cluster follows the backups of the first, and takes over while payers go on."""
 
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 
 from raftpay.raft.determinism import clock_replaced
+from raftpay.recovery.backups import Backups, Block
+from raftpay.recovery.following import Following
 from raftpay.sim.life import Life
 from raftpay.sim.node import leader_of
 from raftpay.sim.run import Plan, Simulation, undisturbed
@@ -50,6 +53,31 @@ def test_payers_go_on_at_the_standby(seed: int) -> None:
     assert standby.epoch is not None
     answered = [attempt.time for attempt in standby.cluster.world.history.attempts if attempt.outcome == "answered"]
     assert max(answered) > standby.epoch.time
+
+
+@pytest.mark.parametrize("knows", [True, False])
+def test_an_heir_that_finds_a_gap_is_replaced_by_restored_books(monkeypatch: pytest.MonkeyPatch, knows: bool) -> None:
+    """Seed 136007849: it asked for another standby, which cannot take over. After a restart it does not know better."""
+    blocks, heirs, problems = Following._blocks, set[int](), set[str]()
+
+    def with_gap(following: Following, backups: Backups) -> list[Block]:
+        founding_id = following._replica.raft.founding_id
+        problems.add(following._problem)
+        if following._claimed_s is not None:
+            heirs.add(founding_id)
+        if founding_id in heirs:
+            following._claimed_s = following._claimed_s if knows else None
+            backups = SimpleNamespace(blocks=lambda *_, **__: [SimpleNamespace(first=10**6, last=10**6)])
+        return blocks(following, backups)
+
+    monkeypatch.setattr(Following, "_blocks", with_gap)
+    simulation = Simulation(Plan(SWITCHED, requests=60, kinds=()))
+
+    run(simulation)
+
+    assert simulation.standby._is_restored
+    assert simulation.standby.epoch is not None
+    assert any("This standby is the heir" in problem for problem in problems) == knows
 
 
 @pytest.mark.parametrize("who", ["leaders", "all"])
