@@ -155,6 +155,13 @@ def test_only_one_cluster_can_go_on_with_books_that_were_backed_up(
                 code, message = await (await third.client(await third.leader())).refusal("open_books")
                 assert (code, "goes on with these books already" in message) == ("invalid", True)
 
+            # The way on if that heir is gone for good.
+            (elsewhere := tmp_path / "elsewhere").mkdir()
+            moved = settings.replace(target.as_uri(), elsewhere.as_uri())
+            async with running(restored(target, tmp_path / "fourth", moved)) as fourth:
+                client = await fourth.client(await fourth.leader())
+                assert (await client.response(client.send("open_books"))).error is None
+
     run_scenario(scenario)
 
 
