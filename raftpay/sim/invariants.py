@@ -219,7 +219,9 @@ class Invariants:
         is_kept = claims.synced_index < journal.first_index - 1 or (
             claims.synced_index <= journal.last_index and journal.term_at(claims.synced_index) == claims.synced_term
         )
-        if not is_kept and claims.synced_index > reached:
+        # An entry of an earlier term cannot follow the snapshot's: the start has rightly dropped it (catch_up.py).
+        is_refuted = newest is not None and claims.synced_term < newest.term
+        if not is_kept and not is_refuted and claims.synced_index > reached:
             raise self.trace.violated(
                 "durability",
                 f"{name} had synced entry {claims.synced_index} of term {claims.synced_term}, and starts with a "

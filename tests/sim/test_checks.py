@@ -24,7 +24,7 @@ from raftpay.service.calls import Call
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.requests import build_command, check_create_accounts
 from raftpay.sim.history import History, Question
-from raftpay.sim.invariants import Committed
+from raftpay.sim.invariants import Claims, Committed
 from raftpay.sim.node import leader_of
 from raftpay.sim.run import Outcome, Plan, Simulation, check_kinds, shrink, simulate
 from raftpay.sim.trace import Trace, ViolationError
@@ -121,6 +121,24 @@ def test_a_name_that_was_not_fsynced_is_found_without_a_power_loss(monkeypatch: 
     outcome = first_failure(range(1), Plan(0, requests=100, kinds=()))
 
     assert outcome.violation == "durability"
+
+
+def test_a_synced_entry_may_be_gone_only_if_the_snapshot_is_of_a_later_term() -> None:
+    """Seed 136008968: a node was killed between fetching a snapshot and dropping the log that contradicts it."""
+    simulation = Simulation(Plan(1, kinds=()), links={})
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+        simulation.begin()
+        simulation._pass_time(2.0, lambda: False)
+        life, invariants = simulation.members[0].life, simulation.faults._churn.invariants
+        simulation._pass_time(12.0, lambda: life.snapshots.newest is not None)
+        lacked, term = life.journal.last_index + 1, life.snapshots.newest.term
+
+        invariants.claims[life.name] = Claims(lacked, term - 1)
+        invariants.starting(life, is_damaged=True, is_read=False)
+
+        invariants.claims[life.name] = Claims(lacked, term)
+        with pytest.raises(ViolationError, match=f"had synced entry {lacked}"):
+            invariants.starting(life, is_damaged=True, is_read=False)
 
 
 def test_a_pre_vote_against_a_leader_that_is_heard_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
