@@ -1,5 +1,5 @@
-"""`python -m tests.deployed FOLDER`: docs/deploy.md with a cluster on three hosts. It gets new CAs, loses a host for
-a while, and finds one that has moved.
+"""`python -m tests.deployed FOLDER`: docs/guides/deploy.md with a cluster on three hosts. It gets new CAs, loses a host
+for a while, and finds one that has moved.
 
 Where the machine permits it gives itself hosts (hosts.py). Else each node has a loopback address, which nobody can cut.
 """

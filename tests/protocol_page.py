@@ -1,4 +1,4 @@
-"""The reference in docs/protocol.md, from the table of operations. `python -m tests.protocol_page` writes it."""
+"""The reference in docs/reference/protocol.md. `python -m tests.protocol_page` writes it."""
 
 from collections.abc import Iterator
 from enum import Enum
@@ -12,7 +12,7 @@ from msgspec import NODEFAULT, Struct
 from raftpay.ledger import TIME_MAX, AccessResult, CreateAccountResult, CreateTransferResult, OperatorResult
 from raftpay.operations import OPERATIONS, Kind, Operation, Read
 
-PAGE: Final = Path(__file__).resolve().parent.parent / "docs" / "protocol.md"
+PAGE: Final = Path(__file__).resolve().parent.parent / "docs" / "reference" / "protocol.md"
 MARK: Final = "from raftpay/operations.py. -->\n"
 
 WORDS: Final = {str: "text", bytes: "bin", int: "integer", float: "float", bool: "bool", NoneType: "null"}

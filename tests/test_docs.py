@@ -26,7 +26,9 @@ def test_the_reference_of_the_protocol_is_that_of_the_table() -> None:
     assert protocol_page.PAGE.read_text() == protocol_page.page()
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/ledger.md", "docs/client.md", "docs/protocol.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", "docs/guides/ledger.md", "docs/guides/client.md", "docs/reference/protocol.md"]
+)
 def test_the_examples_of_a_page_print_what_they_say(page: str, cluster: LocalCluster, tmp_path: Path) -> None:
     program = "\n".join(BLOCK.findall((ROOT / page).read_text()))
     expected = PRINTED.findall(program)
@@ -40,7 +42,9 @@ def test_the_examples_of_a_page_print_what_they_say(page: str, cluster: LocalClu
 
 
 def test_the_loop_that_pays_an_order_ends_if_the_books_are_restored_meanwhile() -> None:
-    (example,) = (block for block in BLOCK.findall((ROOT / "docs/client.md").read_text()) if "def pay_order" in block)
+    (example,) = (
+        block for block in BLOCK.findall((ROOT / "docs/guides/client.md").read_text()) if "def pay_order" in block
+    )
     fates = {1: Fate.DROP_AFTER, 2: Fate.RESTORED, 3: Fate.RESTORED}
     with ScriptedNode(lambda number: fates.get(number, Fate.ANSWER)) as node, Client([node.address]) as client:
         names: dict[str, Any] = {"client": client, "Transfer": Transfer}  # Any: what a program defines

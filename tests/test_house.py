@@ -1,6 +1,7 @@
 """The house itself: which room may import which, how large files and functions may grow, what must stay light.
 
-The floors are those of docs/architecture.md. The sizes are ratchets: an exception is written here with its reason.
+The floors are those of docs/internals/architecture.md. The sizes are ratchets: an exception is written here with its
+reason.
 """
 
 import ast

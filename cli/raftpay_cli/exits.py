@@ -1,7 +1,7 @@
 """The exit codes of the command line: their meanings, and which error leads to which code.
 
-This is the only place: `raftpay --help`, docs/cli.md and the error handler of root.py follow it. Scripts act on exit
-codes, so none may suggest repeating something that has happened.
+This is the only place: `raftpay --help`, docs/reference/cli.md and the error handler of root.py follow it. Scripts act
+on exit codes, so none may suggest repeating something that has happened.
 """
 
 from dataclasses import dataclass

@@ -75,7 +75,7 @@ def sim(
     Real nodes run in one process on simulated clocks, network and disks, while clients move money. The rules of Raft
     are checked at every step, the clients' history at the end. The same seed gives the same run. Exits with 1 if a
     promise was broken; then it prints which one, the last events, and the command that replays it with as few faults as
-    possible. Of many seeds, that is done for the first failure. docs/reliability.md says what is simulated.
+    possible. Of many seeds, that is done for the first failure. docs/internals/testing.md says what is simulated.
     """
     first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
     like = Plan(first, int(nodes), requests, faults, only)

@@ -45,7 +45,7 @@ class AccountFlag(IntFlag):
 
 
 class TransferFlag(IntFlag):
-    """The kind of a transfer. Combine with `|`; docs/ledger.md has an example of each."""
+    """The kind of a transfer. Combine with `|`; docs/guides/ledger.md has an example of each."""
 
     LINKED = 1
     """Takes effect together with the next transfer of the batch, or not at all."""

@@ -1,7 +1,7 @@
 """How a node becomes leader and stops being one: pre-vote, votes counted by voter, terms, and who may stand at all.
 
 PySyncObj runs the election itself (stock_engine.py): candidacy, the up-to-date log rule, one vote per term. Owned by
-the engine, which sends the messages returned here. S.. refer to the defects listed in docs/engine.md.
+the engine, which sends the messages returned here. S.. refer to the defects listed in docs/internals/raft.md.
 """
 
 import contextlib

@@ -2,7 +2,7 @@
 
 PySyncObj (stock_engine.py) holds role, term and votes. elections.py, following.py, replication.py, membership.py and
 reads.py decide; here their decisions meet the log, the state machine and the peers. S.. and D.. refer to PySyncObj's
-defects listed in docs/engine.md.
+defects listed in docs/internals/raft.md.
 
 No sockets, threads or event loop: messages enter through `receive` and leave through the `send` callback, and time
 passes by `tick`. The journal is written at once; the caller fsyncs it and then calls `synced`.

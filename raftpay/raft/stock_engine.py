@@ -5,8 +5,8 @@ leadership with a no-op, and ends it when no majority answers. The plain objects
 rules that it breaks; engine.py combines them.
 
 Importing this module replaces PySyncObj's pickle and journal for the whole process. tests/raft/test_engine_pin.py pins
-the version that this was written for. S.. refer to the defects listed in docs/engine.md; line numbers are those of
-syncobj.py in PySyncObj 0.3.17.
+the version that this was written for. S.. refer to the defects listed in docs/internals/raft.md; line numbers are those
+of syncobj.py in PySyncObj 0.3.17.
 """
 
 from collections.abc import Callable, Iterable

@@ -2,9 +2,9 @@
 
 Each node dials every other and speaks on the connection it dialled; it listens on those that others dialled. So a
 connection has one speaker, the messages of one lane (messages.py) arrive in order, and nothing from an older connection
-is delivered after a newer one has opened (stock drains both, and reorders: S6 in docs/engine.md). Heartbeats overtake
-entries, and entries overtake files: the kernel gets little before it can be sent. Protocols rather than streams: a
-message is handled in the same loop iteration in which its bytes arrive.
+is delivered after a newer one has opened (stock drains both, and reorders: S6 in docs/internals/raft.md). Heartbeats
+overtake entries, and entries overtake files: the kernel gets little before it can be sent. Protocols rather than
+streams: a message is handled in the same loop iteration in which its bytes arrive.
 """
 
 import asyncio

@@ -16,7 +16,7 @@ from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
 from raftpay_cli.root import COMMANDS, root
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCS = "\n".join(path.read_text() for path in sorted((ROOT / "docs").glob("*.md")))
+DOCS = "\n".join(path.read_text() for path in sorted((ROOT / "docs").rglob("*.md")))
 
 GOOD_TOML = """
 [cluster]

@@ -1,7 +1,8 @@
 """`python -m tests.failpoints.recoveries`: a restore and a forced recovery, killed at each change of a disk.
 
 Wherever they end, what they read is unchanged, and no node starts with part of the books: its directory is empty, it is
-refused, or all directories are complete. Then what is left is deleted, as docs/disaster.md says, and they run again.
+refused, or all directories are complete. Then what is left is deleted, as docs/guides/restore.md says, and they run
+again.
 """
 
 import argparse

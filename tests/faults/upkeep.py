@@ -1,4 +1,5 @@
-"""`python -m tests.faults.upkeep`: the upgrade and the new machine of docs/deploy.md, by the same commands, under load.
+"""`python -m tests.faults.upkeep`: the upgrade and the new machine of docs/guides/deploy.md, by the same commands,
+under load.
 
 Prints the longest time without an acknowledgement during each. At the end every acknowledged transfer is on every node
 exactly once.

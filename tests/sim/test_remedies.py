@@ -16,8 +16,7 @@ from tests.sim.remedies.removal import Removal
 from tests.sim.remedies.search import control, search
 
 ROOT = Path(__file__).resolve().parents[2]
-TABLE = (ROOT / "docs" / "reliability.md").read_text().partition("### One remedy taken out at a time")[2]
-# Those of docs/engine.md; there is no D2.
+# Those of docs/internals/raft.md; there is no D2.
 DEFECTS = {*(f"S{number}" for number in range(1, 24)), "D1", *(f"D{number}" for number in range(3, 17))}
 
 
@@ -93,10 +92,3 @@ def test_what_is_out_of_reach_is_held_by_a_test_that_exists() -> None:
                 missing.append(held_by)
 
     assert missing == []
-
-
-def test_the_table_in_the_docs_has_a_row_for_each_removal() -> None:
-    """To be made anew by `python -m tests.sim.remedies` when removals change."""
-    rows = set(re.findall(r"^\| `([a-z0-9-]+)` \|", TABLE, re.MULTILINE))
-
-    assert rows == {removal.name for removal in REMOVALS}

@@ -1,6 +1,6 @@
 """`python -m tests.sim.remedies [NAME ...]`: the simulator against the engine with one remedy taken out.
 
-Prints the tables of docs/reliability.md: how many seeds it takes until a promise is broken, and which; then the
+Prints the tables of docs/internals/testing.md: how many seeds it takes until a promise is broken, and which; then the
 remedies whose lack no fault shows.
 """
 

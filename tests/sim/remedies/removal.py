@@ -1,4 +1,4 @@
-"""What a removal is: one remedy of docs/engine.md, and the edits that take it out. Pure: nothing is run from here."""
+"""What a removal is: one remedy of the engine, and the edits that take it out. Pure: nothing is run from here."""
 
 from dataclasses import dataclass
 
@@ -7,10 +7,11 @@ from tests.sim.remedies.edits import Edit, Instead
 
 @dataclass(frozen=True, slots=True)
 class Removal:
-    """name: as given to the command. defects: what comes back without it, by the ids of docs/engine.md, the section of
-    the Raft paper ("5.4.2"), or the seed by which the simulator has found it. taken_out: what the engine does then.
-    nodes: the smallest cluster in which it can matter. remark: why it takes many seeds, "" if it does not. faults: the
-    kinds to run with, all of them if none is named. first: the seed to begin with, where few runs can show it.
+    """name: as given to the command. defects: what comes back without it, by the ids of docs/internals/raft.md, the
+    section of the Raft paper ("5.4.2"), or the seed by which the simulator has found it. taken_out: what the engine
+    does then. nodes: the smallest cluster in which it can matter. remark: why it takes many seeds, "" if it does not.
+    faults: the kinds to run with, all of them if none is named. first: the seed to begin with, where few runs can show
+    it.
     """
 
     name: str
