@@ -72,11 +72,19 @@ class BucketStore:
                 return False
             return True
 
-    def list(self, folder: str, *, after: str = "") -> dict[str, int]:
+    def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
+        def pages() -> dict[str, int]:
+            found = dict[str, int]()
+            for page in obstore.list(
+                self._store, folder, offset=f"{folder}/{after}" if after else None, chunk_size=1000
+            ):
+                found |= {each["path"].removeprefix(f"{folder}/"): each["size"] for each in page}
+                if limit is not None and len(found) >= limit:
+                    break
+            return dict(sorted(found.items())[:limit])
+
         with self._mapped(f"listing {folder}"):
-            offset = f"{folder}/{after}" if after else None
-            found = _wait(lambda: obstore.list(self._store, folder, offset=offset).collect())
-            return dict(sorted((each["path"].rpartition("/")[2], each["size"]) for each in found))
+            return _wait(pages)
 
     def remove(self, name: str) -> None:
         with self._mapped(f"removing {name}"):

@@ -5,10 +5,13 @@ locks. That rests on writes that fail if the object exists, and `check_put_new` 
 them.
 """
 
+import heapq
 import os
 import secrets
 import time
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import unquote, urlsplit
@@ -22,10 +25,14 @@ _PARTS: Final = "parts"
 _PART_AGE_MAX_NS: Final = 86_400 * 10**9
 # Writers of one object at once, when a store is probed.
 _RIVALS: Final = 4
+# Expiry may remove an empty subfolder just before a writer uses it.
+_LINK_ATTEMPTS_MAX: Final = 8
 
 
 class Store(Protocol):
-    """Objects by name, "folder/name". One is there completely or not at all, and never changes.
+    """Objects by name: "folder/name", or "folder/12/345/name" with subfolders named by digits.
+
+    An object is there completely or not at all, and never changes.
 
     All methods raise StorageError if the store does not answer, within minutes.
     """
@@ -41,8 +48,13 @@ class Store(Protocol):
 
     def has(self, name: str) -> bool: ...
 
-    def list(self, folder: str, *, after: str = "") -> dict[str, int]:
-        """The names in the folder that follow `after`, without its path, sorted; with their sizes in bytes."""
+    def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
+        """The objects below the folder at any depth, by their path relative to it, with their sizes in bytes.
+
+        Sorted as strings, which is S3's order. Only paths greater than `after`, and the first `limit` of them: fewer
+        means that there are no more. With a limit, the cost does not depend on how many come before or after. Other
+        people's files may be among them.
+        """
 
     def remove(self, name: str) -> None:
         """Nothing happens if there is none."""
@@ -58,30 +70,44 @@ class FolderStore:
         self._root, self._disk = root, RealDisk(root)
 
     def put_new(self, name: str, data: bytes) -> bool:
-        folder = name.rpartition("/")[0]
-        for each in (_PARTS, folder):
-            self._disk.make_folder(each)
-        is_new = not self.has(name) and self._link(name, data)
-        # Also for an object of another writer, who may have been killed before this.
-        self._disk.fsync_folder(folder)
+        is_new = not self.has(name) and self._create(name, data)
+        # Also for an object or folder of another writer, who may have been killed before this.
+        for folder in (*reversed(_folders(name)), ""):
+            try:
+                self._disk.fsync_folder(folder)
+            except StorageError as error:
+                # Unless the object has expired already, and its folder with it.
+                if not (folder and isinstance(error.__cause__, FileNotFoundError)):
+                    raise
         return is_new
 
-    def _link(self, name: str, data: bytes) -> bool:
+    def _create(self, name: str, data: bytes) -> bool:
         part = _part()
+        self._disk.make_folder(_PARTS)
         file = self._disk.create(part)
         try:
             file.pwrite(data, 0)
             file.fdatasync()
-            # Unlike a rename, this fails if another writer was faster.
-            os.link(self._root / part, self._root / name)
-        except FileExistsError:
-            return False
+            for _ in range(_LINK_ATTEMPTS_MAX - 1):
+                with suppress(FileNotFoundError):
+                    return self._link(part, name)
+            return self._link(part, name)
         except OSError as error:
             raise storage_error(error, f"linking {name} in {self._root}") from error
         finally:
             file.close()
             with suppress(StorageError):
                 self._disk.remove(part)
+
+    def _link(self, part: str, name: str) -> bool:
+        for folder in _folders(name):
+            with suppress(FileExistsError):
+                os.mkdir(self._root / folder, 0o700)
+        try:
+            # Unlike a rename, this fails if another writer was faster.
+            os.link(self._root / part, self._root / name)
+        except FileExistsError:
+            return False
         return True
 
     def get(self, name: str) -> bytes | None:
@@ -103,22 +129,24 @@ class FolderStore:
     def has(self, name: str) -> bool:
         return self._disk.exists(name)
 
-    def list(self, folder: str, *, after: str = "") -> dict[str, int]:
-        sizes = {}
+    def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
         try:
-            for name in sorted(name for name in os.listdir(self._root / folder) if name > after):
-                with suppress(FileNotFoundError):  # It has just expired.
-                    sizes[name] = os.stat(f"{self._root}/{folder}/{name}").st_size
-            return sizes
+            return dict(islice(_walk(f"{self._root}/{folder}/", "", after, limit), limit))
         except FileNotFoundError:
             self.check()
             return {}
         except OSError as error:
-            raise storage_error(error, f"listing {self._root / folder}") from error
+            raise storage_error(error, f"listing {error.filename or self._root / folder}") from error
 
     def remove(self, name: str) -> None:
-        if self._disk.exists(name):
-            self._disk.remove(name)
+        try:
+            (self._root / name).unlink(missing_ok=True)
+        except OSError as error:
+            raise storage_error(error, f"removing {name} from {self._root}") from error
+        # Only an empty folder can be removed, so this never takes another writer's object along.
+        with suppress(OSError):
+            for folder in reversed(_folders(name)[1:]):
+                os.rmdir(self._root / folder)
 
     def check(self) -> None:
         if not self._root.is_dir():
@@ -126,6 +154,56 @@ class FolderStore:
             raise ConfigError(
                 f"there is no folder {self._root}. If it is a volume, mount it; otherwise create the folder first"
             )
+
+
+def _folders(name: str) -> list[str]:
+    """The folders that contain an object, the outermost first."""
+    return [name[:end] for end, character in enumerate(name) if character == "/"]
+
+
+def _walk(top: str, below: str, after: str, batch: int | None) -> Iterator[tuple[str, int]]:
+    """The files in the subfolder `below` of `top`, in order, with their sizes. Holds `batch` names of each folder."""
+    done = ""
+    while True:
+        keys = (key for key in _keys(top, below) if key > done and (key > after or _is_inside(after, key)))
+        found = sorted(keys) if batch is None else heapq.nsmallest(batch, keys)
+        for key in found:
+            try:
+                if key.endswith("/"):
+                    yield from _walk(top, key, after, batch)
+                else:
+                    yield key, os.stat(top + key).st_size
+            except FileNotFoundError:
+                continue  # It has just expired.
+            except PermissionError:
+                # Skipping one of our own would make a backup look shorter than it is.
+                if all(folder.isdigit() for folder in key.split("/")[:-1]):
+                    raise
+        if batch is None or len(found) < batch:
+            return
+        done = found[-1]
+
+
+def _is_inside(path: str, key: str) -> bool:
+    return key.endswith("/") and path.startswith(key)
+
+
+def _keys(top: str, below: str) -> Iterator[str]:
+    """The paths of the files and subfolders in one folder. A subfolder ends with "/", and so sorts as its files do."""
+    with os.scandir(top + below) as entries:
+        for entry in entries:
+            # Hidden names are those of file managers, editors and NFS. Unprintable ones may not even be UTF-8.
+            if entry.name.startswith(".") or not entry.name.isprintable():
+                continue
+            if entry.is_symlink():
+                if os.path.isfile(entry):
+                    yield below + entry.name
+                elif entry.name.isdigit() and os.path.isdir(entry):
+                    yield f"{below}{entry.name}/"
+            elif entry.is_dir():
+                yield f"{below}{entry.name}/"
+            elif entry.is_file():
+                yield below + entry.name
 
 
 def open_store(url: str) -> Store:

@@ -133,12 +133,12 @@ class SimStore:
         self.check()
         return name in self.objects
 
-    def list(self, folder: str, *, after: str = "") -> dict[str, int]:
+    def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
         self.check()
         found = {
             name[len(folder) + 1 :]: len(data) for name, data in self.objects.items() if name.startswith(f"{folder}/")
         }
-        return {name: found[name] for name in sorted(found) if name > after}
+        return {name: found[name] for name in sorted(name for name in found if name > after)[:limit]}
 
     def remove(self, name: str) -> None:
         self.check()

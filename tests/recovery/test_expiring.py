@@ -136,8 +136,8 @@ def test_a_gap_in_the_log_is_told(backups: Backups) -> None:
 class Expiring(FolderStore):
     """Another process removes the oldest state as soon as they have been listed."""
 
-    def list(self, folder: str, *, after: str = "") -> dict[str, int]:
-        found = super().list(folder, after=after)
+    def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
+        found = super().list(folder, after=after, limit=limit)
         if folder == "states":
             self.remove(f"states/{next(iter(found))}")
         return found

@@ -30,6 +30,48 @@ def test_an_object_is_never_replaced(store: Store) -> None:
     assert store.list("log") == {"0": 0}
 
 
+def test_a_listing_has_all_depths_in_the_order_of_s3(store: Store) -> None:
+    names = ["0", "1-a", "1.a", "1/1/a", "1/1/b", "1/2/a", "10/1/a", "1a", "2/1/a"]
+    for name in reversed(names):
+        store.put_new(f"log/{name}", b"x")
+    store.put_new("log2/0", b"")
+
+    for after in ("", "1", "1/", "1/1", "1/1/a", "1/1/b", "1/3", "10/", "2/1/a"):
+        for limit in (None, 1, 2, 20):
+            assert list(store.list("log", after=after, limit=limit)) == [name for name in names if name > after][:limit]
+
+
+def test_a_limited_listing_reads_only_the_folders_on_its_way(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for number in range(1000):
+        file = tmp_path.joinpath("log", *f"{number:03d}")
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch()
+    (tmp_path / "log/5/0/0").unlink()
+    read, scandir = list[str](), os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: read.append(path) or scandir(path))  # type: ignore[func-returns-value]
+
+    assert list(FolderStore(tmp_path).list("log", after="4/9/8", limit=2)) == ["4/9/9", "5/0/1"]
+    assert [os.path.relpath(path, tmp_path) for path in read] == ["log", "log/4", "log/4/9", "log/5", "log/5/0"]
+
+
+def test_empty_subfolders_are_removed_and_a_writer_makes_them_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, link = FolderStore(tmp_path), os.link
+    store.put_new("log/1/1/old", b"")
+
+    def link_after_expiry(source: Path, target: Path) -> None:
+        monkeypatch.setattr(os, "link", link)
+        store.remove("log/1/1/old")
+        assert os.listdir(tmp_path / "log") == []
+        link(source, target)
+
+    monkeypatch.setattr(os, "link", link_after_expiry)
+
+    assert store.put_new("log/1/1/new", b"new")
+    assert store.list("log") == {"1/1/new": 3}
+
+
 def test_of_many_writers_one_creates_an_object(store: Store) -> None:
     check_put_new(store)
     with ThreadPoolExecutor(8) as writers:
