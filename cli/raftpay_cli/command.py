@@ -37,7 +37,7 @@ def global_options() -> list[click.Parameter]:
             metavar="PATH",
             expose_value=False,
             callback=_setter("config"),
-            help="The cluster.toml. Otherwise $RAFTPAY_CONFIG, ./cluster.toml or ./raftpay-data/cluster.toml.",
+            help="The cluster file. Default: $RAFTPAY_CONFIG, ./cluster.toml or ./raftpay-data/cluster.toml.",
         ),
         click.Option(
             ["--address"],
@@ -45,7 +45,7 @@ def global_options() -> list[click.Parameter]:
             metavar="HOST:PORT",
             expose_value=False,
             callback=_setter("given_addresses"),
-            help="A node's client address, instead of those in the cluster.toml; repeatable.",
+            help="A node's client address, used instead of the cluster file; repeatable.",
         ),
         click.Option(
             ["--certificate"],
@@ -53,7 +53,7 @@ def global_options() -> list[click.Parameter]:
             metavar="PATH",
             expose_value=False,
             callback=_setter("given_certificate"),
-            help="Your certificate, if nodes require one. Otherwise $RAFTPAY_CERTIFICATE, or as in the cluster.toml.",
+            help="Your client certificate. Default: $RAFTPAY_CERTIFICATE, or the one in the cluster file.",
         ),
         click.Option(
             ["--deadline"],
@@ -69,7 +69,7 @@ def global_options() -> list[click.Parameter]:
             default=None,
             expose_value=False,
             callback=_setter("is_local"),
-            help="Take answers from one node's own books, which may be a little old. A standby has no others.",
+            help="Read one node's own copy of the ledger, which may be stale. Required on a standby.",
         ),
         click.Option(
             ["--json"],
@@ -98,7 +98,7 @@ class Command(click.Command):
             if not error.option_name[1:2].isdigit():
                 raise
             found = next(word for word in words if word.startswith(error.option_name))
-            raise click.UsageError(f"{found} is negative, which no amount can be", ctx) from error
+            raise click.UsageError(f"{found} is negative: an amount must be 0 or more", ctx) from error
 
 
 class Group(click.Group):
@@ -114,7 +114,9 @@ class Group(click.Group):
         if not name.startswith("-") and name not in self.list_commands(ctx):
             nearest = difflib.get_close_matches(name, self.list_commands(ctx), n=1)
             meant = (
-                f", did you mean {nearest[0]!r}?" if nearest else f"; there are {', '.join(self.list_commands(ctx))}"
+                f", did you mean {nearest[0]!r}?"
+                if nearest
+                else f"; the commands are {', '.join(self.list_commands(ctx))}"
             )
             ctx.fail(f"no such command {name!r}{meant}")
         return super().resolve_command(ctx, args)

@@ -25,15 +25,15 @@ class ExitCode(IntEnum):
 
 MEANINGS: dict[ExitCode, str] = {
     ExitCode.OK: "done",
-    ExitCode.REFUSED: "the ledger refused something, what you asked for does not exist, or a check found a difference",
-    ExitCode.USAGE: "wrong usage or configuration; nothing was sent",
-    ExitCode.NODE_FAILED: "a node or the local cluster failed, is not running, or is running already",
-    ExitCode.NOT_COMMITTED: "no answer in time, and it did not happen: safe to run again",
-    ExitCode.OUTCOME_UNKNOWN: "it may have happened: run it again with the same ids, it takes effect at most once",
-    ExitCode.DONE_BEFORE: "everything was done before, and nothing was done now",
-    ExitCode.NOT_WRITTEN: "nothing was changed, and the answer could not be written to stdout: run it again",
-    ExitCode.INCOMPLETE: "the answer may lack recent transfers, or have some that were never made; stderr says why",
-    ExitCode.INTERRUPTED: "interrupted; what it was about to do may have happened",
+    ExitCode.REFUSED: "the ledger refused something, the item does not exist, or a check found a difference",
+    ExitCode.USAGE: "invalid usage or configuration; nothing was sent",
+    ExitCode.NODE_FAILED: "a node or the local cluster failed, is not running, or is already running",
+    ExitCode.NOT_COMMITTED: "timed out, and nothing happened: safe to run again",
+    ExitCode.OUTCOME_UNKNOWN: "outcome unknown: run it again with the same ids; it takes effect at most once",
+    ExitCode.DONE_BEFORE: "already done; nothing changed",
+    ExitCode.NOT_WRITTEN: "nothing changed, and the output could not be written: run it again",
+    ExitCode.INCOMPLETE: "the output may miss recent transfers or include uncommitted ones; stderr says why",
+    ExitCode.INTERRUPTED: "interrupted; the command may have taken effect",
 }
 
 

@@ -2,7 +2,7 @@
 
 Every deliberate error of raftpay ends here as one message on stderr and a documented exit code; a traceback on the
 terminal is a bug of ours. To add a command, define it in a module of the same name, with `cls=Command` or `cls=Group`
-(command.py), and add its line to `COMMANDS`.
+(command.py), and add its line to `SECTIONS`.
 """
 
 import errno
@@ -25,37 +25,46 @@ from raftpay_cli.settings import Settings
 from raftpay_cli.streams import printable, problem_with, reason, secure
 
 # The help line is written here because a module is imported only when its command is called, so that help is fast.
-COMMANDS: Final = {
-    "demo": "Kill the leader under load; prove that nothing is lost or doubled.",
-    "account": "Open accounts, look at them, freeze them, set limits.",
-    "transfer": "Move money; post, void, reverse; look at a transfer.",
-    "pay": "Pay every line of a CSV file exactly once, however often it is run.",
-    "history": "Show an account's transfers and the balance after each.",
-    "statement": "Print an account statement of a period, opening to closing balance.",
-    "sql": "Query the whole history in SQL; nothing is changed.",
-    "status": "Show every node: role, term, log positions, lag, up or down.",
-    "check": "Check that the books balance and are the same on every node.",
-    "bench": "Measure rates, latencies and costs of the cluster.",
-    "member": "List the members of the cluster; add one, remove one.",
-    "backup": "Back up the running cluster; verify that it can be restored.",
-    "restore": "Begin a new cluster with the books of a backup.",
-    "open": "Open restored books: from then on they take payments.",
-    "recover": "Begin a new cluster with the disks that are left of one without a majority.",
-    "reconcile": "Compare the books of before a loss with those of now; list what is missing.",
-    "standby": "Watch a second cluster that follows the first, and let it take over.",
-    "drill": "Break things on purpose, and report what it costs.",
-    "up": "Run a local cluster of three or five node processes.",
-    "down": "Stop a local cluster from another terminal.",
-    "found": "Found a new cluster, once: its ledger begins.",
-    "node": "Run one node of a cluster, ask whether it is ready, rebuild it.",
-    "init": "Create the files of a new cluster on several machines.",
-    "cert": "Create the certificates for nodes on several machines.",
-    "access": "Give people and programs a role, and take it back.",
-    "audit": "Show what controllers and admins have done.",
-    "local": "Kill, stop, start, pause or resume a node of a local cluster.",
-    "sim": "Simulate a cluster under faults, from a seed; check every promise.",
-    "sample": "Create sample files of accounts and payments.",
+SECTIONS: Final = {
+    "Payments": {
+        "account": "Create, show, freeze and limit accounts.",
+        "transfer": "Move money; hold, post, void, reverse or show a transfer.",
+        "pay": "Pay each line of a CSV file exactly once; safe to rerun.",
+        "history": "Show an account's transfers and the balance after each.",
+        "statement": "Print an account statement for a period.",
+        "sql": "Query the whole history in SQL (read-only).",
+    },
+    "Cluster": {
+        "up": "Run a local cluster of three or five nodes.",
+        "down": "Stop a local cluster.",
+        "init": "Create the files for a cluster on several machines.",
+        "node": "Run, probe or rebuild one node.",
+        "found": "Bootstrap a new cluster (once).",
+        "status": "Show the state of every node, and what needs attention.",
+        "check": "Check that the ledger balances and is the same on every node.",
+        "member": "List, add and remove nodes.",
+        "cert": "Create and list TLS certificates.",
+        "access": "Grant and revoke roles.",
+        "audit": "Show what controllers and admins have done.",
+    },
+    "Recovery": {
+        "backup": "Take, list, verify and expire backups.",
+        "restore": "Restore a backup into a new cluster.",
+        "open": "Open a restored ledger for payments.",
+        "standby": "Watch a standby cluster, or let it take over.",
+        "recover": "Recover from quorum loss with the surviving disks.",
+        "reconcile": "Compare the ledger before and after a recovery.",
+    },
+    "Testing": {
+        "demo": "Kill the leader under load; check that no payment is lost.",
+        "sample": "Create sample files of accounts and payments.",
+        "local": "Kill, stop, start, pause or resume a node of a local cluster.",
+        "drill": "Rehearse a disaster, and report its downtime and loss.",
+        "bench": "Measure a cluster's throughput and latency.",
+        "sim": "Simulate a cluster under faults, from a seed.",
+    },
 }
+COMMANDS: Final = {name: line for section in SECTIONS.values() for name, line in section.items()}
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
@@ -73,7 +82,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         if problem is not None:
             complain(f"{done.what} Only the output was lost: {reason(problem)}", label="Done:")
         elif has_failed:
-            complain(f"{done.what} Only what came after that failed", label="Done:")
+            complain(f"{done.what} Only a later step failed", label="Done:")
         return done.code
     # A reader that has seen enough (`raftpay history … | head`) is not a problem.
     if problem is None or problem.errno == errno.EPIPE:
@@ -92,14 +101,17 @@ def _explain(error: BaseException) -> ExitCode:
             complain(str(error))
             return exit_code_of(error)
         case ModuleNotFoundError(name=str(name)) if not name.startswith("raftpay"):
-            complain(f"this command needs {name}, which is not installed here: pip install 'raftpay[server]'")
+            complain(
+                f"this command needs {name}, which is not installed. Install raftpay with its server extra: "
+                "pip install '.[server]' in a clone, or pip install 'PATH.whl[server]' for a wheel"
+            )
             return ExitCode.USAGE
         case click.Abort() | KeyboardInterrupt():
             complain("interrupted")
             return ExitCode.INTERRUPTED
     traceback.print_exception(error)
     complain(
-        "this is a bug in raftpay, please report it. What you asked for may have happened: check before you repeat it"
+        "this is a bug in raftpay; please report it. The command may have taken effect: check before you repeat it"
     )
     return ExitCode.OUTCOME_UNKNOWN
 
@@ -138,8 +150,10 @@ class RootGroup(Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl(list(COMMANDS.items()))
+        width = max(map(len, COMMANDS))
+        for title, commands in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), line) for name, line in commands.items()])
 
     def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Exit codes"):
@@ -165,7 +179,7 @@ root = click.version_option(
 )(
     RootGroup(
         name="raftpay",
-        help="A payments ledger kept identical on three or five nodes by Raft.",
+        help="A payments ledger replicated on three or five nodes by Raft. To try it, run `raftpay up`.",
         params=global_options(),
         no_args_is_help=True,
     )

@@ -184,7 +184,7 @@ def test_amounts_are_read_by_the_accounts_currency(
     [
         (["1234"], "could mean 1234.00 EUR or 12.34 EUR"),
         (["12.345"], "EUR has at most 2"),
-        (["-1.00"], "-1.00 is negative, which no amount can be"),
+        (["-1.00"], "-1.00 is negative: an amount must be 0 or more"),
         (["--", "-1.00"], "never negative"),
         (["1,000.00"], "separators"),
         (["12.34", "--minor"], "digits only"),

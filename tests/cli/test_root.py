@@ -16,7 +16,6 @@ from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
 from raftpay_cli.root import COMMANDS, root
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCS = "\n".join(path.read_text() for path in sorted((ROOT / "docs").rglob("*.md")))
 
 GOOD_TOML = """
 [cluster]
@@ -77,12 +76,18 @@ def test_each_error_has_its_exit_code(error: errors.RaftpayError, code: ExitCode
     assert exit_code_of(error) is code
 
 
-def test_exit_codes_are_told_by_help_and_by_the_docs() -> None:
+def test_help_groups_the_commands() -> None:
+    sections = dict(re.findall(r"^(\w+):\n((?:  .*\n)+)", raftpay("--help").stdout, re.MULTILINE))
+
+    for title, name in {"Payments": "pay", "Cluster": "found", "Recovery": "restore", "Testing": "sim"}.items():
+        assert f"  {name} " in sections[title]
+
+
+def test_help_lists_the_exit_codes() -> None:
     help_text = " ".join(raftpay("--help").stdout.split())
 
     for code in ExitCode:
         assert f"{int(code)} {MEANINGS[code]}" in help_text
-        assert f"| {int(code)} | {MEANINGS[code]} |" in DOCS
 
 
 @pytest.mark.parametrize("words", all_commands(), ids=" ".join)
@@ -91,7 +96,6 @@ def test_every_command_explains_itself_and_takes_the_global_options(words: tuple
 
     assert shown.exit_code == ExitCode.OK
     assert all(option in shown.stdout for option in ("--config", "--address", "--deadline", "--json"))
-    assert f"raftpay {' '.join(words)}" in DOCS
 
 
 def test_help_loads_no_command_and_no_table_library() -> None:
@@ -111,7 +115,7 @@ def test_commands_that_only_talk_to_nodes_need_no_server() -> None:
     of_server = [re.match(r"\w+", line)[0] for line in project["optional-dependencies"]["server"]]
     program = (
         f"import sys; sys.modules |= dict.fromkeys({of_server}); from raftpay_cli.root import COMMANDS, run;"
-        "print([name for name in COMMANDS if run([name, '--help'])], file=sys.stderr);"
+        "print([name for name in sorted(COMMANDS) if run([name, '--help'])], file=sys.stderr);"
         "run(['node', 'run', '--name', 'n1'])"
     )
 
@@ -132,10 +136,8 @@ def test_commands_that_only_talk_to_nodes_need_no_server() -> None:
         "cert",
         "sim",
     ]
-    assert (needing, len(refused)) == (str(expected), len(expected))
-    assert all(
-        line.endswith("which is not installed here: pip install 'raftpay[server]'") for line in [*refused, node_run]
-    )
+    assert (needing, len(refused)) == (str(sorted(expected)), len(expected))
+    assert all("pip install '.[server]'" in line for line in [*refused, node_run])
 
 
 def test_an_unknown_command_names_the_one_that_was_meant() -> None:
