@@ -9,18 +9,22 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
 from raftpay import native
 from raftpay.config import KIB, MIB, ClusterConfig
 from raftpay.errors import ConfigError
 from raftpay.fronts.rpc import ClientFront
+from raftpay.fronts.rpc_calls import Begin
 from raftpay.ledger.window import WindowSizes
 from raftpay.log import log_line
 from raftpay.raft import RaftOptions, SnapshotOptions
 from raftpay.raft.node import RaftParts
+from raftpay.recovery.outside import REAL, Outside
 from raftpay.replica.machine import COMMAND_VERSION
 from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.service.protection import Protection
 from raftpay.service.service import Service
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
@@ -38,6 +42,14 @@ _SIZES: Final = WindowSizes()
 DAY_S: Final = 86_400
 
 
+@dataclass(frozen=True, slots=True)
+class NodeParts:
+    """What the simulator replaces, besides the parts of the replica. watched: wraps the start of each request."""
+
+    outside: Outside = REAL
+    watched: Callable[[Begin], Begin] = lambda begin: begin
+
+
 class Node:
     """One member of the cluster: `await Node.start(config, name)`, and later `await node.stop()`.
 
@@ -45,16 +57,28 @@ class Node:
         same on all nodes for ever, smaller only in tests.
     """
 
-    def __init__(self, config: ClusterConfig, name: str, replica: Replica, opened: ExitStack):
-        """Called by `start`. opened: everything that `close` must close; ownership moves here at the end."""
+    def __init__(self, config: ClusterConfig, name: str, replica: Replica, parts: NodeParts, opened: ExitStack) -> None:
+        """Connect the parts; nothing runs before `take_part`. Called by `start` and by the simulator.
+
+        replica: it has joined its cluster. opened: everything that `close` must close; ownership moves here at the end.
+        """
         self.config, self.name = config, name
         self.node_config = config.node(name)
         self.replica, self.raft, self.tls = replica, replica.raft, replica.raft.options.tls
-        self.service = Service(config, name, replica)
-        self.front = ClientFront(config.limits, self.service.begin)
         self.shipping: Shipping | None = None
-        self.following: Following | None = None
         self.fence: Fence | None = None
+        self.following: Following | None = None
+        if config.backup is not None:
+            from raftpay.recovery import shipping, succession  # noqa: PLC0415
+
+            self.shipping = shipping.Shipping(replica, name, config.cluster_id, config.backup, parts.outside)
+            self.fence = succession.Fence(replica, config.cluster_id, config.backup, parts.outside)
+        if config.standby is not None:
+            from raftpay.recovery import following  # noqa: PLC0415
+
+            self.following = following.Following(replica, config.cluster_id, config.standby, parts.outside)
+        self.service = Service(config, name, replica, Protection(self.shipping, self.fence, self.following))
+        self.front = ClientFront(config.limits, parts.watched(self.service.begin))
         self._opened = opened.pop_all()
 
     @classmethod
@@ -78,34 +102,26 @@ class Node:
             replica = Replica.open(directory.disk, _replica_options(config, sizes))
             opened.callback(replica.close)
             replica.join(options, RaftParts(clock_ns=clock_ns))
-            node = cls(config, name, replica, opened)
+            node = cls(config, name, replica, NodeParts(), opened)
         try:
-            await replica.start()
-            await node.front.start(
-                node_config.client_listen or node_config.client,
-                node.tls,
-                access=lambda: replica.ledger.access,
-            )
+            await node.take_part()
         except BaseException:
             await node.close()
             raise
-        if config.backup is not None:
-            from raftpay.recovery.shipping import Shipping  # noqa: PLC0415
-            from raftpay.recovery.succession import Fence  # noqa: PLC0415
-
-            node.shipping = shipping = Shipping(replica, name, config.cluster_id, config.backup)
-            node.service.overview.shipping = lambda: shipping.info
-            node.fence = Fence(replica, config.cluster_id, config.backup, node.service.group_commit.end)
-            node.service.group_commit.may_acknowledge = node.fence.may_acknowledge
-            node.service.openings.inherit = node.fence.inherit
-        if config.standby is not None:
-            from raftpay.recovery.following import Following  # noqa: PLC0415
-
-            node.following = following = Following(replica, config.cluster_id, config.standby)
-            node.service.overview.following = lambda: following.info
-            node.service.openings.succeed = lambda accepts_loss: following.take_over(accepts_loss=accepts_loss)
         node._log_start()
         return node
+
+    async def take_part(self) -> None:
+        """Listen to peers and clients, then ship, fence and follow. Raises ConfigError if a port is taken."""
+        await self.replica.start()
+        address = self.node_config.client_listen or self.node_config.client
+        await self.front.start(address, self.tls, access=lambda: self.replica.ledger.access)
+        if self.shipping is not None:
+            self.shipping.start()
+        if self.fence is not None:
+            self.fence.start(self.service.group_commit.end)
+        if self.following is not None:
+            self.following.start()
 
     def _log_start(self) -> None:
         journal = self.replica.journal

@@ -30,7 +30,8 @@ from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rej
 from raftpay.recovery.heirs import Succession
 from raftpay.recovery.keys import Keys
 from raftpay.recovery.objects import Objects
-from raftpay.recovery.store import Store, check_put_new, open_store
+from raftpay.recovery.outside import REAL, Outside
+from raftpay.recovery.store import Store, check_put_new
 from raftpay.recovery.threads import side_by_side
 from raftpay.storage.journal import Entry
 from raftpay.storage.snapshots import FOLDER as SNAPSHOTS
@@ -384,19 +385,19 @@ def _place(cluster_id: str, founding_id: int, name: str, digest: str) -> str:
     return f"{snapshots_folder(cluster_id, founding_id)}/{rest.removesuffix('.snap')}-{digest}"
 
 
-def open_backups(url: str, key: Path | None) -> Backups:
+def open_backups(url: str, key: Path | None, outside: Outside = REAL) -> Backups:
     """The backups at a URL. key: either key file; None if they are not encrypted. Raises ConfigError."""
-    return Backups(open_store(url), Keys.load(key))
+    return Backups(outside.open_store(url), Keys.load(key), clock_ns=outside.clock_ns)
 
 
-def open_to_write(url: str, key: Path | None) -> Backups:
+def open_to_write(url: str, key: Path | None, outside: Outside = REAL) -> Backups:
     """The same, to add to them. Raises ConfigError also if the store replaces objects, the key file only reads, or
     what is there has other keys.
     """
     keys = Keys.load(key)
     if key is not None and keys.recipient is None:
         raise ConfigError(f"{key} is the key file that reads backups. They are written with the other one, backup.key")
-    backups = Backups(open_store(url), keys)
+    backups = Backups(outside.open_store(url), keys, clock_ns=outside.clock_ns)
     check_put_new(backups.store)
     # Sealed files are stored once, for the first key: with two, neither identity could restore.
     own = str(keys.recipient or "no key").encode()

@@ -7,8 +7,6 @@ whoever leads.
 
 import asyncio
 import logging
-import time
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -28,10 +26,10 @@ from raftpay.operations import FollowingInfo
 from raftpay.raft.entries import REGULAR
 from raftpay.recovery.backups import Backups, Block, Sample, continuing, open_backups
 from raftpay.recovery.heirs import Succession
+from raftpay.recovery.outside import Outside
 from raftpay.recovery.shipping import Lane, rest
 from raftpay.replica.epochs import encode_followed, is_known
 from raftpay.replica.replica import Replica
-from raftpay.storage.background import StepRunnerOf, StepThread
 from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")
@@ -63,22 +61,17 @@ class Following:
     _problem: why it does not go on, or "". _has_gap: because the log in the backup does not go on.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        cluster_id: str,
-        config: StandbyConfig,
-        *,
-        threads: StepRunnerOf = StepThread,
-        clock_ns: Callable[[], int] = time.time_ns,
-    ) -> None:
-        self._replica, self._cluster_id, self._config, self._clock_ns = replica, cluster_id, config, clock_ns
+    def __init__(self, replica: Replica, cluster_id: str, config: StandbyConfig, outside: Outside) -> None:
+        self._replica, self._cluster_id, self._config, self._outside = replica, cluster_id, config, outside
         self._now_s = asyncio.get_running_loop().time
         self._time_ns, self._problem, self._has_gap = 0, "", False
         self._complete_s, self._lease_s = 0.0, 0.0
         self._claimed_s: float | None = None
         self._backups: Backups | None = None
-        self._lane = Lane(replica, threads)
+        self._lane = Lane(replica, outside.threads)
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
         self._task = asyncio.create_task(self._run())
 
     @property
@@ -97,9 +90,10 @@ class Following:
         return epoch.heir != 0 or (epoch.is_open and epoch.origin is not None)
 
     async def stop(self) -> None:
-        self._task.cancel()
-        with suppress(asyncio.CancelledError):
-            await self._task
+        if self._task is not None:
+            self._task.cancel()
+            with suppress(asyncio.CancelledError):
+                await self._task
         # The source may hang for ever, and the node must end all the same.
         self._lane.leave()
 
@@ -113,7 +107,7 @@ class Following:
         epoch, own = self._replica.machine.epoch, self._replica.raft.founding_id
         if self._has_taken_over() or (epoch.origin is not None and epoch.origin.heir == own):
             return
-        if self._task.done():
+        if self._task is not None and self._task.done():
             raise Rejected(f"this standby has stopped following: {self._problem}")
         if self._claimed_s is None:
             # Once claimed, there is no way back, whatever has happened to this standby since.
@@ -151,10 +145,10 @@ class Following:
         return f"this standby is not close enough to take over without a long pause: {why}"
 
     def _age_s(self) -> float:
-        return (self._clock_ns() - self._time_ns) / 1e9
+        return (self._outside.clock_ns() - self._time_ns) / 1e9
 
     def _open(self) -> Backups:
-        return open_backups(self._config.source, self._config.key)
+        return open_backups(self._config.source, self._config.key, self._outside)
 
     def _claim(self, founding_id: int, own: int, *, is_ready: bool) -> tuple[int, float]:
         """The heir of the other cluster, this one if there was none and it is ready; and the longest lease of its

@@ -18,9 +18,10 @@ from raftpay.log import log_line
 from raftpay.operations import ShippingInfo
 from raftpay.recovery.backups import Backups, SavedState, open_to_write
 from raftpay.recovery.expiring import expire
+from raftpay.recovery.outside import Outside
 from raftpay.recovery.taking import first_missing, put_snapshot
 from raftpay.replica.replica import Replica
-from raftpay.storage.background import Background, StepRunnerOf, StepThread, pause
+from raftpay.storage.background import Background, StepRunnerOf, pause
 from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")
@@ -62,7 +63,7 @@ class Lane:
     complete_s: at that moment, by the loop's clock, everything was shipped. problem: why it stands still, or "".
     """
 
-    def __init__(self, replica: Replica, threads: StepRunnerOf = StepThread) -> None:
+    def __init__(self, replica: Replica, threads: StepRunnerOf) -> None:
         loop = asyncio.get_running_loop()
         self._thread = threads(loop)
         self._background = Background(replica.disk, self._thread, 0)
@@ -90,6 +91,7 @@ class Lane:
 class Shipping:
     """Ships the books of one node's cluster while this node is the one to do it. Lives on the event loop.
 
+    shipped_index: this node has reported everything up to this entry as backed up.
     _next: the first entry that is not in the backup.
     _gap: entries before this one may be missing, so a restore does not get there until a newer snapshot is shipped; 0
         if nothing is missing.
@@ -99,17 +101,18 @@ class Shipping:
     _expire_due_s: when to remove again what need not be kept.
     """
 
-    def __init__(
-        self, replica: Replica, name: str, cluster_id: str, config: BackupConfig, *, threads: StepRunnerOf = StepThread
-    ) -> None:
+    def __init__(self, replica: Replica, name: str, cluster_id: str, config: BackupConfig, outside: Outside) -> None:
         self._replica, self._name, self._cluster_id, self._config = replica, name, cluster_id, config
         self._now_s = asyncio.get_running_loop().time
         self._next, self._log_bytes, self._state_due_s, self._expire_due_s = 0, 0, 0.0, 0.0
-        self._gap = 0
+        self._outside, self._gap, self.shipped_index = outside, 0, 0
         self._committed = 0, 0, 0.0
         self._short: list[Sequence[Entry]] = []
         # A long snapshot must not hold up the log.
-        self._log, self._states = Lane(replica, threads), Lane(replica, threads)
+        self._log, self._states = Lane(replica, outside.threads), Lane(replica, outside.threads)
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def start(self) -> None:
         self._tasks = [
             asyncio.create_task(self._repeat(self._log, self._ship_log)),
             asyncio.create_task(self._repeat(self._states, self._ship_state)),
@@ -199,7 +202,7 @@ class Shipping:
         return self._replica.machine.epoch.heir != 0 and 0 < self._next <= self._replica.raft.applied_index
 
     def _open(self) -> Backups:
-        return open_to_write(self._config.target, self._config.key)
+        return open_to_write(self._config.target, self._config.key, self._outside)
 
     async def _ship_log(self, backups: Backups, begins: bool) -> None:
         """Ship everything that is applied now. begins: others may have shipped meanwhile."""
@@ -223,6 +226,8 @@ class Shipping:
             self._log_bytes += _size(entries)
             self._next = entries[-1].index + 1
             await self._put_long(backups, entries)
+        if not self._gap:
+            self.shipped_index = last
 
     def _skip_to(self, index: int) -> None:
         """Earlier entries may be in no backup: a new snapshot has what is missing."""

@@ -8,7 +8,6 @@ behind its back, even by a leader that is cut off.
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -19,10 +18,9 @@ from raftpay.errors import CorruptionError, NotCommitted, OutcomeUnknown, Reject
 from raftpay.log import log_line
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.heirs import Succession
+from raftpay.recovery.outside import Outside
 from raftpay.recovery.shipping import Lane, rest
-from raftpay.recovery.store import Store, open_store
 from raftpay.replica.replica import Replica
-from raftpay.storage.background import StepRunnerOf, StepThread
 
 logger = logging.getLogger("raftpay.node")
 
@@ -36,28 +34,24 @@ _ALIVE_NS: Final = 15 * 10**9
 class Fence:
     """Keeps a leader from acknowledging what its cluster's heir will not have.
 
-    end: closes the books for the heir of that founding.
     _until_s: until then it may acknowledge. Without a lease, until an heir is seen. _term: of the last look.
     _claimed_s: since then this node knows that its own cluster is an heir.
     """
 
-    def __init__(
-        self,
-        replica: Replica,
-        cluster_id: str,
-        config: BackupConfig,
-        end: Callable[[int], None],
-        *,
-        threads: StepRunnerOf = StepThread,
-    ) -> None:
+    def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, outside: Outside) -> None:
         self._raft, self._machine = replica.raft, replica.machine
-        self._cluster_id, self._config, self._end = cluster_id, config, end
+        self._cluster_id, self._config, self._outside = cluster_id, config, outside
         self._lease_s = config.lease_s or float("inf")
         self._now_s = asyncio.get_running_loop().time
         self._until_s = 0.0 if config.lease_s else self._lease_s
         self._term, self._claimed_s = 0, 0.0
         self._succession: Succession | None = None
-        self._lane = Lane(replica, threads)
+        self._lane = Lane(replica, outside.threads)
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self, end: Callable[[int], None]) -> None:
+        """end: closes the books for the heir of that founding."""
+        self._end = end
         self._task = asyncio.create_task(self._run())
 
     def may_acknowledge(self) -> bool:
@@ -99,19 +93,20 @@ class Fence:
         """The heir of that founding, this cluster if there was none, 0 if that founding may be alive; and the longest
         lease of its leaders.
         """
-        store = open_store(self._config.target)
+        store = self._outside.open_store(self._config.target)
         succession = Succession(store, self._cluster_id, origin_id)
         if not succession.heir():
             blocks = Backups(store).blocks(self._cluster_id, origin_id)
-            if any(0 <= time.time_ns() - block.time_ns < _ALIVE_NS for block in blocks):
+            if any(0 <= self._outside.clock_ns() - block.time_ns < _ALIVE_NS for block in blocks):
                 return 0, 0.0
             succession.claim(own)
         return succession.heir(), succession.lease_s()
 
     async def stop(self) -> None:
-        self._task.cancel()
-        with suppress(asyncio.CancelledError):
-            await self._task
+        if self._task is not None:
+            self._task.cancel()
+            with suppress(asyncio.CancelledError):
+                await self._task
         self._lane.leave()
 
     async def _run(self) -> None:
@@ -151,12 +146,10 @@ class Fence:
         else:
             self._until_s = started_s + self._lease_s
 
-    def _open(self) -> Store:
-        return open_store(self._config.target)
-
     def _look(self) -> int:
         if self._succession is None:
-            found = Succession(self._open(), self._cluster_id, self._raft.founding_id)
+            store = self._outside.open_store(self._config.target)
+            found = Succession(store, self._cluster_id, self._raft.founding_id)
             if self._config.lease_s:
                 found.promise(self._config.lease_s)
             self._succession = found

@@ -23,6 +23,7 @@ from raftpay.replica.machine import COMMAND_VERSION_MIN
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, UNKNOWN, Call, Refusals
 from raftpay.service.command_time import CommandTime
+from raftpay.service.protection import Fences
 from raftpay.service.requests import CheckedRequest, build_command
 from raftpay.service.write_queue import QueuedWrite, WriteQueue
 
@@ -76,7 +77,7 @@ class GroupCommit:
     may_acknowledge: False once another cluster may have gone on with the books.
     """
 
-    def __init__(self, config: ClusterConfig, replica: Replica, refusals: Refusals) -> None:
+    def __init__(self, config: ClusterConfig, replica: Replica, refusals: Refusals, fence: Fences | None) -> None:
         self._commit, self._limits, self._follows = config.commit, config.limits, config.standby
         self._raft = raft = replica.raft
         self._ledger = ledger = replica.ledger
@@ -103,7 +104,7 @@ class GroupCommit:
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._sweep_due = 0
         self._drained: asyncio.Future[None] | None = None
-        self.may_acknowledge: Callable[[], bool] = lambda: True
+        self.may_acknowledge: Callable[[], bool] = (lambda: True) if fence is None else fence.may_acknowledge
         # Ends the rest that sealing has asked for. Until then so many more events of small requests may pass.
         self._rest_timer: asyncio.TimerHandle | None = None
         self._rest_events = 0

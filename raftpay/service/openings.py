@@ -14,6 +14,7 @@ from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import INVALID, UNAVAILABLE, UNKNOWN, Call, Refusals
 from raftpay.service.group_commit import GroupCommit
+from raftpay.service.protection import Protection
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.requests import check_act
 
@@ -35,6 +36,8 @@ class Openings:
         group_commit: GroupCommit,
         reads: LinearizableReads,
         refusals: Refusals,
+        *,
+        protection: Protection,
     ) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         self._machine = replica.machine
@@ -45,10 +48,7 @@ class Openings:
             Operations.open_books: self._open_books,
             Operations.take_over: self._take_over,
         }
-        # Makes this standby the heir of the other cluster: Following.take_over.
-        self.succeed: Callable[[bool], Awaitable[None]] | None = None
-        # The same for restored books: Fence.inherit. None if these are not backed up.
-        self.inherit: Callable[[], Awaitable[None]] | None = None
+        self._fence, self._following = protection.fence, protection.following
         # A task without a reference may be garbage collected.
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -79,10 +79,10 @@ class Openings:
 
     def _open_books(self, call: Call, _: Request) -> None:
         self._check_may_open()
-        if self._machine.epoch.is_open or self.inherit is None:
+        if self._machine.epoch.is_open or self._fence is None:
             self._open(call)
         else:
-            self._begin(call, self.inherit())
+            self._begin(call, self._fence.inherit())
 
     def _check_may_open(self) -> None:
         """Raise NotLeaderError, or ProtocolError if another cluster may go on with these books."""
@@ -120,10 +120,10 @@ class Openings:
             raise NotLeaderError(self._raft.leader)
         if self._machine.epoch.is_open:
             call.answer((self._ledger.time, 0))
-        elif self.succeed is None:
+        elif self._following is None:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
         else:
-            self._begin(call, self.succeed(asked.accepts_loss))
+            self._begin(call, self._following.take_over(accepts_loss=asked.accepts_loss))
 
     def _begin(self, call: Call, succeeding: Awaitable[None]) -> None:
         task = asyncio.get_running_loop().create_task(self._succeed(call, succeeding))

@@ -2,7 +2,6 @@
 
 import os
 import time
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -12,19 +11,24 @@ from raftpay.config import ClusterConfig
 from raftpay.operations import FollowingInfo, MemberInfo, MemberList, NodeStatus, PeerInfo, ShippingInfo, UsageInfo
 from raftpay.replica.replica import Replica
 from raftpay.service.openings import described
+from raftpay.service.protection import Protection
 from raftpay.storage.disk import RealFile
 
 
 class Overview:
-    """shipping, following: return how the continuous backup and the standby are doing; None if there is none."""
-
-    def __init__(self, config: ClusterConfig, name: str, replica: Replica) -> None:
+    def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
         self._config, self._name = config, name
         self._raft, self._ledger, self._scrubbing = replica.raft, replica.ledger, replica.scrubbing
-        self._machine = replica.machine
+        self._machine, self._protection = replica.machine, protection
         self._started = time.monotonic()
-        self.shipping: Callable[[], ShippingInfo | None] = lambda: None
-        self.following: Callable[[], FollowingInfo | None] = lambda: None
+
+    def shipping(self) -> ShippingInfo | None:
+        """How the continuous backup is doing; None if there is none."""
+        return None if self._protection.shipping is None else self._protection.shipping.info
+
+    def following(self) -> FollowingInfo | None:
+        """How this standby is doing; None if it is none."""
+        return None if self._protection.following is None else self._protection.following.info
 
     def client_address(self, name: str) -> str | None:
         """A node's client address: from the cluster file, or else from when it was added."""

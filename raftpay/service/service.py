@@ -22,6 +22,7 @@ from raftpay.service.group_commit import GroupCommit
 from raftpay.service.openings import Openings
 from raftpay.service.overview import Overview
 from raftpay.service.own_accounts import complaint_about, only_theirs
+from raftpay.service.protection import Protection
 from raftpay.service.reads import LinearizableReads
 
 # Only the leader takes these.
@@ -36,14 +37,14 @@ _LEADERS: Final = {
 class Service:
     """name: this node's."""
 
-    def __init__(self, config: ClusterConfig, name: str, replica: Replica) -> None:
+    def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         raft, self._machine = replica.raft, replica.machine
-        self.overview = Overview(config, name, replica)
+        self.overview = Overview(config, name, replica, protection)
         self._refusals = Refusals(name, self.overview.client_address, lambda: raft.waits_for)
-        self.group_commit = GroupCommit(config, replica, self._refusals)
+        self.group_commit = GroupCommit(config, replica, self._refusals, protection.fence)
         self.reads = LinearizableReads(raft, self._refusals, config.limits)
-        self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals)
+        self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals, protection=protection)
         # Any: each handler takes the request type of its row.
         self._handlers: dict[Operation[Any, Any], Callable[[Call, Any], None]] = {
             # Their requests arrive checked, in the byte format of the log.

@@ -27,7 +27,7 @@ def alter(member: SimNode, rng: random.Random, struck: Counter[tuple[str, str]],
     """
     life = member.life
     # A state that it backed up before it stopped would have to be removed by hand.
-    if life is None or member.role != "follower" or member.is_damaged or member.world.vault.is_used:
+    if life is None or member.role != "follower" or member.is_damaged or member.world.site.is_used:
         return False
     accounts = life.replica.ledger._books.accounts
     rows = [row for row, account_id in enumerate(accounts.ids) if account_id.startswith("x")]

@@ -13,6 +13,7 @@ standby.py lets another cluster follow the backups, and take over. Called by run
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from typing import Final
@@ -25,19 +26,16 @@ from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery
 from raftpay.ledger.window import WindowSizes
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.comparing import compare_transfers, pages
-from raftpay.recovery.following import Following
+from raftpay.recovery.outside import Outside
 from raftpay.recovery.rebuilding import Rebuilt, rebuilt
-from raftpay.recovery.shipping import Shipping
 from raftpay.recovery.store import Store
-from raftpay.recovery.succession import Fence
 from raftpay.replica.replica import ReplicaParts
 from raftpay.sim.invariants import Invariants
 from raftpay.sim.life import NEXT_COMMAND_VERSION, Life, WatchedMachine
 from raftpay.sim.loop import Schedule
-from raftpay.sim.settings import CLUSTER
+from raftpay.sim.settings import CLUSTER, EPOCH_NS
 from raftpay.sim.sockets import ConnectedLoop, Sockets
 from raftpay.sim.threads import Host, SimSteps
-from raftpay.storage.background import StepRunnerOf
 
 # Of the runs; of those, with a standby; and of those, with a loss.
 SHARE: Final = 0.2
@@ -100,16 +98,18 @@ class SimStore:
         """The duration of a request."""
         return self._rng.uniform(*(QUICK_S if self.weather in (Weather.WELL, Weather.REFUSING) else SLOW_S))
 
-    def clock_ns(self) -> int:
-        return int(self._schedule.moment_s * 1e9)
+    def outside(self, host: Host) -> Outside:
+        """What a node's life needs to reach it."""
+        return Outside(
+            open_store=self._open, threads=lambda _loop: SimSteps(host, self.lasts_s), clock_ns=self._clock_ns
+        )
 
-    def open(self) -> Backups:
+    def _clock_ns(self) -> int:
+        return EPOCH_NS + int(self._schedule.moment_s * 1e9)
+
+    def _open(self, _url: str) -> Store:
         self.check()
-        return Backups(self, clock_ns=self.clock_ns)
-
-    def threads(self, host: Host) -> StepRunnerOf:
-        """Those of a node that wait for it."""
-        return lambda _loop: SimSteps(host, self.lasts_s)
+        return self
 
     def check(self) -> None:
         if (weather := self.weather) not in (Weather.WELL, Weather.SLOW):
@@ -145,47 +145,23 @@ class SimStore:
         self.objects.pop(name, None)
 
 
-class _SimShipping(Shipping):
-    """The shipping of one life. on_shipped: called with the last entry that it counts as backed up."""
+@dataclass(frozen=True, slots=True)
+class Site:
+    """What one cluster's file says about backups, and how its nodes reach them.
 
-    def __init__(
-        self, life: Life, host: Host, store: SimStore, config: BackupConfig, on_shipped: Callable[[int], None]
-    ) -> None:
-        self._store, self._on_shipped = store, on_shipped
-        super().__init__(life.replica, life.name, CLUSTER, config, threads=store.threads(host))
+    on_shipped: called with the last entry that a node has reported as backed up. on_open: called when a leader proposes
+    to open closed books, with the time up to which they have everything.
+    """
 
-    def _open(self) -> Backups:
-        return self._store.open()
+    way: SimStore
+    backup: BackupConfig | None = None
+    standby: StandbyConfig | None = None
+    on_shipped: Callable[[int], None] = lambda _index: None
+    on_open: Callable[[int], None] = lambda _time: None
 
-    async def _ship_log(self, backups: Backups, begins: bool) -> None:
-        last = self._replica.raft.applied_index
-        await super()._ship_log(backups, begins)
-        if not self._gap:
-            self._on_shipped(last)
-
-
-class _SimFence(Fence):
-    """The fence of one life."""
-
-    def __init__(self, life: Life, host: Host, store: SimStore, config: BackupConfig) -> None:
-        self._store = store
-        end = life.service.group_commit.end
-        super().__init__(life.replica, CLUSTER, config, end, threads=store.threads(host))
-
-    def _open(self) -> Store:
-        return self._store.open().store
-
-
-class _SimFollowing(Following):
-    """How one life of a standby's node follows."""
-
-    def __init__(self, life: Life, host: Host, store: SimStore) -> None:
-        self._store = store
-        threads = store.threads(host)
-        super().__init__(life.replica, CLUSTER, FOLLOWS, threads=threads, clock_ns=store.clock_ns)
-
-    def _open(self) -> Backups:
-        return self._store.open()
+    @property
+    def is_used(self) -> bool:
+        return self.backup is not None or self.standby is not None
 
 
 class Vault:
@@ -194,7 +170,6 @@ class Vault:
     way, standbys_way: the place of the backups, for the cluster that makes them and for the one that follows them.
     is_followed: a standby takes over, so not everything is lost. accepts_loss: it is promoted, not switched to.
     lease_s: of the leaders of the first cluster.
-    on_succeed: called when the standby may open its books, with the time up to which they have everything.
     """
 
     def __init__(self, seed: int, schedule: Schedule, invariants: Invariants, sizes: WindowSizes) -> None:
@@ -206,30 +181,16 @@ class Vault:
         self.standbys_way = SimStore(schedule, followed, self.way.objects, fair=FAIR_TO_STANDBYS)
         self.accepts_loss = followed.random() < PROMOTED
         self.lease_s = LEASE_S if self.is_followed and (self.accepts_loss or followed.random() < 0.5) else None
-        self.on_succeed: Callable[[int], None] = lambda _time: None
         self.shipped_index = 0
         # What the place had when everything was lost, and what was reported as backed up by then.
         self._left: tuple[dict[str, bytes], int] | None = None
         if self.is_used:
             schedule.at(rng.uniform(*LOST_S), self._lose)
 
-    def ship(self, life: Life, host: Host) -> None:
-        """A node that has started backs up what is committed, if it is the one to do it, and looks for an heir."""
-        if self.is_used:
-            config = BackupConfig(PLACE, lease_s=self.lease_s, interval_s=INTERVAL_S)
-            _SimShipping(life, host, self.way, config, self._shipped)
-            life.service.group_commit.may_acknowledge = _SimFence(life, host, self.way, config).may_acknowledge
-
-    def follow(self, life: Life, host: Host) -> None:
-        """A node of a standby has started."""
-        following = _SimFollowing(life, host, self.standbys_way)
-        life.service.overview.following = lambda: following.info
-
-        async def succeed(accepts_loss: bool) -> None:
-            await following.take_over(accepts_loss=accepts_loss)
-            self.on_succeed(life.replica.ledger.time)
-
-        life.service.openings.succeed = succeed
+    def site(self) -> Site:
+        """That of the first cluster."""
+        backup = BackupConfig(PLACE, lease_s=self.lease_s, interval_s=INTERVAL_S)
+        return Site(self.way, backup if self.is_used else None, on_shipped=self._shipped)
 
     def _shipped(self, index: int) -> None:
         self.shipped_index = max(self.shipped_index, index)

@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING, Final
 
 from raftpay.archive.archive import Archive
 from raftpay.ledger import Command, Ledger, Results
+from raftpay.node.node import Node
 from raftpay.raft.node import RaftNode
 from raftpay.raft.transport import PeerEvents
 from raftpay.replica.machine import COMMAND_VERSION, Machine, StateImage
 from raftpay.replica.replica import Replica
-from raftpay.service.service import Service
 from raftpay.sim.contacts import Contacts
 from raftpay.sim.invariants import Invariants
 from raftpay.sim.scrubs import WatchedScrubbing
@@ -92,7 +92,7 @@ class Life:
         self.raft: RaftNode
         self.contacts: Contacts
         self.events: PeerEvents
-        self.service: Service
+        self.node: Node
         # False until everything was opened.
         self.is_open = False
         self.commit_seen = 1

@@ -1,19 +1,18 @@
-"""One simulated node: the real journal, hard state, RaftNode, group commit, reads and ledger on simulated parts.
+"""One simulated node: the product's `Node` on a simulated disk, network, clock and backup store.
 
-The counterpart of raftpay/node/node.py, without sockets. A life begins with `start` and ends with `end`; the disk
-outlives it. faults.py decides which faults it meets.
+A life begins with `start` and ends with `end`; the disk outlives it. faults.py decides which faults it meets.
 """
 
 import random
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
 from raftpay.archive.plain_store import PlainStore
-from raftpay.config import StandbyConfig
 from raftpay.errors import CorruptionError, DiskFullError, StorageError, WrongBooksError
-from raftpay.fronts.rpc import ClientFront
+from raftpay.node.node import Node, NodeParts
 from raftpay.raft.messages import AppendEntries, AppendReply, FileFetch, Heartbeat, HeartbeatReply, Message
 from raftpay.raft.node import RaftParts
 from raftpay.raft.options import RaftOptions
@@ -21,9 +20,8 @@ from raftpay.raft.transport import PeerEvents
 from raftpay.replica.epochs import advance
 from raftpay.replica.machine import COMMAND_VERSION
 from raftpay.replica.replica import ReplicaParts
-from raftpay.service.service import Service
 from raftpay.sim import clocks
-from raftpay.sim.backups import Vault
+from raftpay.sim.backups import Site
 from raftpay.sim.contacts import Contacts
 from raftpay.sim.history import History, watched
 from raftpay.sim.invariants import Invariants
@@ -31,7 +29,7 @@ from raftpay.sim.life import NEXT_COMMAND_VERSION, Life, WatchedMachine, Watched
 from raftpay.sim.loop import Schedule
 from raftpay.sim.network import Network, SimLinks
 from raftpay.sim.scrubs import WatchedScrubbing
-from raftpay.sim.settings import CLUSTER, LIMITS, Settings, client_address, cluster_config
+from raftpay.sim.settings import CLUSTER, EPOCH_NS, Settings, client_address, cluster_config
 from raftpay.sim.sockets import ConnectedLoop, Sockets
 from raftpay.sim.talk import TALKED_ABOUT, Talk
 from raftpay.sim.threads import Host, SimSteps, SimSyncs
@@ -44,8 +42,6 @@ from raftpay.storage.snapshots import FOLDER
 DAMAGE_STOPS_MAX: Final = 3
 # So that a fault often strikes while an entry is in flight.
 SYNC_S: Final = (0.0002, 0.03)
-# The wall clocks start in 2026.
-EPOCH_NS: Final = 1_780_000_000 * 10**9
 # The vast majority of messages; only the invariants check them.
 _MOST: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply)
 
@@ -54,7 +50,7 @@ _MOST: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply)
 class World:
     """What all nodes share.
 
-    names: of the founders. follows: if this cluster is a standby.
+    names: of the founders.
     """
 
     schedule: Schedule
@@ -66,8 +62,7 @@ class World:
     rng: random.Random
     names: list[str]
     settings: Settings
-    vault: Vault
-    follows: StandbyConfig | None = None
+    site: Site
 
 
 class SimNode:
@@ -224,33 +219,29 @@ class SimNode:
         raft.on_propose = partial(self._proposing, life)
         raft.on_act, raft.heir, life.journal.commit_index = self.begins, lambda: life.heir, lambda: raft.commit_index
         raft.failure.add_done_callback(lambda future: self._failed(future.result()))
+        life.node = self._make_node(life)
         life.is_open = True
-        loop.create_task(self._begin(life, self._make_front(life)))
+        loop.create_task(life.node.take_part())
 
     def _proposing(self, life: Life, payload: bytes) -> None:
         epoch = life.replica.machine.epoch
+        after, command = advance(epoch, payload)
         # What closed books follow has times of its own.
-        if epoch.is_open and (command := advance(epoch, payload)[1]) is not None:
+        if epoch.is_open and command is not None:
             clocks.check(self.world.invariants.trace, self, command, self._true_ns())
+        elif after.is_open and not epoch.is_open:
+            self.world.site.on_open(life.replica.ledger.time)
 
-    def _make_front(self, life: Life) -> ClientFront:
-        """The client front, with requests and answers recorded."""
-        service = life.service = Service(
-            cluster_config([*self.world.names, self.name], self.world.settings.commit, self.world.follows),
-            self.name,
-            life.replica,
-        )
+    def _make_node(self, life: Life) -> Node:
+        """The product's node, with requests and answers recorded."""
+        world, site = self.world, self.world.site
 
         def state() -> tuple[int, int]:
             return life.replica.ledger.time, life.raft.applied_index
 
-        return ClientFront(LIMITS, watched(self.world.history, service.begin, state))
-
-    async def _begin(self, life: Life, front: ClientFront) -> None:
-        await life.replica.start()
-        await front.start(client_address(self.name))
-        vault = self.world.vault
-        (vault.ship if self.world.follows is None else vault.follow)(life, self._host(life))
+        config = cluster_config([*world.names, self.name], world.settings.commit, site.backup, site.standby)
+        parts = NodeParts(site.way.outside(self._host(life)), partial(watched, world.history, state=state))
+        return Node(config, self.name, life.replica, parts, ExitStack())
 
     def _is_whole(self) -> None:
         """Nothing on its disk is damaged any more: treat it as if it never was."""
@@ -321,6 +312,8 @@ class SimNode:
             standing = self.world.invariants.turned(life)
             if life.role_seen == "leader":
                 life.contacts.turned(life.raft, standing)
+            if life.node.shipping is not None:
+                self.world.site.on_shipped(life.node.shipping.shipped_index)
 
     def cut_soon(self, after: int, *, is_power_lost: bool) -> None:
         """End the process within a write or fsync, after so many others."""

@@ -125,11 +125,11 @@ class Simulation:
             self._rng,
             names,
             settings,
-            self.vault,
+            self.vault.site(),
         )
         self.cluster = SimCluster(world, rng, spare=f"n{run.nodes + 1}" if "membership" in run.kinds else "")
         self.members, self.faults = self.cluster.members, self.cluster.faults
-        self.standby = Standby(run.seed, self.cluster, number=run.nodes + 2)
+        self.standby = Standby(run.seed, self.cluster, self.vault, number=run.nodes + 2)
         self.workload = Workload(
             [*map(client_address, names), *self.standby.addresses],
             random.Random(rng.getrandbits(64)),

@@ -11,13 +11,23 @@ from typing import Final, Self
 
 from msgspec import structs
 
-from raftpay.config import ClusterConfig, CommitConfig, LimitsConfig, NodeConfig, ScrubConfig, StandbyConfig
+from raftpay.config import (
+    BackupConfig,
+    ClusterConfig,
+    CommitConfig,
+    LimitsConfig,
+    NodeConfig,
+    ScrubConfig,
+    StandbyConfig,
+)
 from raftpay.ledger.window import WindowSizes
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.replica.replica import ReplicaOptions
 from raftpay.storage.journal import JournalOptions
 
 CLUSTER: Final = "sim"
+# The wall clocks start in 2026.
+EPOCH_NS: Final = 1_780_000_000 * 10**9
 LIMITS: Final = LimitsConfig(request_timeout_s=1.0, queue_requests_max=256, queue_bytes_max=1 << 20)
 JOURNAL_OPTIONS: Final = JournalOptions(
     segment_bytes=8 * 1024, first_segment_bytes=2 * 1024, reserve_bytes=16 * 1024, cluster_id=CLUSTER
@@ -41,14 +51,17 @@ def client_address(name: str) -> str:
     return f"127.0.0.1:{7200 + int(name[1:])}"
 
 
-def cluster_config(names: Iterable[str], commit: CommitConfig, standby: StandbyConfig | None = None) -> ClusterConfig:
-    """The part of the cluster file that a node's front uses. Settings has the options for everything else."""
+def cluster_config(
+    names: Iterable[str], commit: CommitConfig, backup: BackupConfig | None, standby: StandbyConfig | None
+) -> ClusterConfig:
+    """The part of the cluster file that `Node` uses. Settings has the options for everything else."""
     return ClusterConfig(
         path=Path("/sim/cluster.toml"),
         cluster_id=CLUSTER,
         nodes={name: NodeConfig(name, "sim:1", client_address(name), Path("/sim", name)) for name in names},
         limits=LIMITS,
         commit=commit,
+        backup=backup,
         standby=standby,
     )
 

@@ -28,7 +28,7 @@ from raftpay.raft.members import Member
 from raftpay.recovery.comparing import pages
 from raftpay.recovery.rebuilding import Rebuilt
 from raftpay.recovery.restoring import fill
-from raftpay.sim.backups import FOLLOWS, LEASE_S
+from raftpay.sim.backups import FOLLOWS, LEASE_S, SimStore, Site, Vault
 from raftpay.sim.clients import Program
 from raftpay.sim.cluster import SimCluster
 from raftpay.sim.history import FOUNDED, History
@@ -69,10 +69,10 @@ class Standby:
     _is_restored: the heir was given up, and the cluster in its place follows nobody.
     """
 
-    def __init__(self, seed: int, first: SimCluster, *, number: int) -> None:
+    def __init__(self, seed: int, first: SimCluster, vault: Vault, *, number: int) -> None:
         """number: of its first node."""
         self._rng = random.Random(f"standby {seed}")
-        self._first, self._vault, self._trace = first, first.world.vault, first.world.invariants.trace
+        self._first, self._vault, self._trace = first, vault, first.world.invariants.trace
         self.is_used = self._vault.is_followed
         self.names = [f"n{number + place}" for place in range(NODES)] if self.is_used else []
         self.planned: list[Fault] = []
@@ -106,7 +106,6 @@ class Standby:
             schedule = self._first.world.schedule
             # There must be something to fill it from.
             self._vault.way.is_sound = True
-            self._vault.on_succeed = self._may_open
             schedule.after(FILLED_S, self._fill)
             times_s = PROMOTED_S if self._vault.accepts_loss else SWITCHED_S
             schedule.after(self._rng.uniform(*times_s), self._take_over)
@@ -160,8 +159,7 @@ class Standby:
             self._rng,
             self.names,
             world.settings,
-            self._vault,
-            None if self._is_restored else FOLLOWS,
+            self._site(),
         )
         cluster = SimCluster(own, self._rng)
         members = {
@@ -174,12 +172,19 @@ class Standby:
             member.release = NEXT_COMMAND_VERSION
         return cluster
 
+    def _site(self) -> Site:
+        if not self._is_restored:
+            return Site(self._vault.standbys_way, standby=FOLLOWS, on_open=self._may_open)
+        other = SimStore(self._first.world.schedule, self._rng)
+        other.is_sound = True
+        return Site(other, self._vault.site().backup)
+
     def _look(self) -> None:
         """The operator looks at `raftpay standby status`, and does what it says."""
         if self.cluster is None or self.epoch is not None:
             return
         lives = [member.life for member in self.cluster.members]
-        followings = [life.service.overview.following() for life in lives if life is not None and life.is_open]
+        followings = [life.node.service.overview.following() for life in lives if life is not None and life.is_open]
         problems = " ".join(info.problem for info in followings if info is not None)
         if RESTORE in problems or "estore this standby anew" in problems:
             self._replace(self.cluster, is_restored=RESTORE in problems)

@@ -1,0 +1,36 @@
+"""What the service needs from the backup, the fence and the standby. recovery/ implements it; the node passes it in."""
+
+from dataclasses import dataclass
+from typing import Protocol
+
+from raftpay.operations import FollowingInfo, ShippingInfo
+
+
+class Ships(Protocol):
+    @property
+    def info(self) -> ShippingInfo: ...
+
+
+class Fences(Protocol):
+    def may_acknowledge(self) -> bool:
+        """False once another cluster may have taken over the ledger."""
+
+    async def inherit(self) -> None:
+        """Make this restored cluster the successor of its origin. Raises NotCommitted, Rejected, OutcomeUnknown."""
+
+
+class Follows(Protocol):
+    @property
+    def info(self) -> FollowingInfo | None: ...
+
+    async def take_over(self, *, accepts_loss: bool) -> None:
+        """Make this standby the successor of the cluster that it follows. Raises like `Fences.inherit`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Protection:
+    """shipping, fence: None without [backup]. following: None without [standby]."""
+
+    shipping: Ships | None
+    fence: Fences | None
+    following: Follows | None
