@@ -124,7 +124,9 @@ def soak(like: Plan, *, seconds: float, jobs: int, told: Callable[[str], None]) 
 
 def cores() -> int:
     """The number of cores that this process may use."""
-    return len(os.sched_getaffinity(0))
+    if hasattr(os, "sched_getaffinity"):  # macOS has none
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
 
 
 @contextmanager
