@@ -239,6 +239,8 @@ class Network:
             return
         self._epochs += 1
         link.state, link.epoch, link.is_broken = DIALLING, self._epochs, False
+        # What the old connection did not deliver, its end included, must not arrive on the new one.
+        link.queue.clear()
         link.hello = self._hosts[sender].events.hello(receiver)
         self._schedule.after(HELLO_TIMEOUT_S, self._dial_failed, link, link.epoch)
         if self.is_blocked(sender, receiver) or self.is_blocked(receiver, sender):

@@ -11,12 +11,15 @@ from functools import partial
 from typing import Any, Final
 
 from raftpay.errors import DiskFullError, MembershipError
+from raftpay.raft.catch_up import reconcile
 from raftpay.raft.members import Members
 from raftpay.sim.churn import Churn
 from raftpay.sim.loop import Schedule
 from raftpay.sim.node import SYNC_S, SimNode, leader_of
 from raftpay.sim.watched import WatchedRaft
+from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.sim_disk import PLENTY_BYTES, SimDisk
+from raftpay.storage.snapshots import SnapshotStore
 
 KINDS: Final = {
     "volume": "a node, or all, run with an empty directory for a while, because volumes are not mounted",
@@ -104,13 +107,13 @@ class Volumes:
         life = member.life
         if not self._is_sound(member) or life is None or not life.is_open:
             return False
-        last_index, incarnation = life.journal.last_index, life.hard_state.incarnation
+        incarnation = life.hard_state.incarnation
         member.end(why="stopped for a backup")
         disk = copy.deepcopy(member.disk, {id(member): member})
         # A disk that is full now gets room again when that fault ends; its copy would stay full for ever.
         disk.capacity_bytes = PLENTY_BYTES
-        notes = self._notes_of(member)
-        self._copies.append((member, Volume(disk, notes, last_index, incarnation), rng))
+        last_index = last_index_of(copy.deepcopy(disk, {id(member): member}), member.world.settings.replica.journal)
+        self._copies.append((member, Volume(disk, self._notes_of(member), last_index, incarnation), rng))
         return True
 
     def put_back(self) -> None:
@@ -185,6 +188,13 @@ class Volumes:
         for notes, note in zip(self._invariants.of_disks(), volume.notes, strict=True):
             if note is not None:
                 notes[member.name] = note
+
+
+def last_index_of(disk: SimDisk, options: JournalOptions) -> int:
+    """The last entry of a node that starts on this disk, which it changes. A snapshot may be ahead of the journal."""
+    journal = Journal.open(disk, options)
+    reconcile(journal, SnapshotStore.open(disk, options.cluster_id))
+    return journal.last_index
 
 
 def is_counted(members: Members, name: str, incarnation: int) -> bool:
