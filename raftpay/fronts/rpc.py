@@ -19,6 +19,7 @@ from raftpay.ledger import Access
 from raftpay.log import log_line
 from raftpay.service.callers import LOCAL, NODE, STRANGER, TAKEN_BACK, Caller, current, known_client
 from raftpay.service.calls import FORBIDDEN, OVERLOADED, PROTOCOL, Call
+from raftpay.wire.file_limit import callers_max
 from raftpay.wire.repeats import Repeats
 from raftpay.wire.rpc import RpcDecoder, RpcMessage, RpcRequest, encode_error
 from raftpay.wire.sockets import Listener, listen
@@ -344,7 +345,7 @@ class ClientFront:
 
     def meet(self, stranger: _Connection) -> None:
         """Give somebody without a certificate a moment to log in."""
-        if len(self._strangers) >= STRANGERS_MAX:
+        if len(self._strangers) >= callers_max(STRANGERS_MAX):
             oldest = next(iter(self._strangers))
             self.forget(oldest)
             oldest.abort()

@@ -1,0 +1,49 @@
+"""Shares the process's limit of open files between the node's own files and the connections that others open.
+
+A node that cannot open its next journal segment must stop, so callers never get the descriptors it needs for that.
+"""
+
+import resource
+from contextlib import suppress
+from typing import Final
+
+from raftpay.errors import ConfigError
+
+FILES_MIN: Final = 256
+# 64 lookup files, 64 unidentified peers, and 64 for journal segments, snapshots, peers, backups and the event loop.
+_OWN_FILES: Final = 192
+# With TLS there are three kinds of unidentified callers: in a handshake at either port, and before their login.
+_CALLER_KINDS: Final = 3
+_CALLER_SHARE: Final = 16
+# macOS reports no hard limit but refuses a soft one above kern.maxfilesperproc. The last is its OPEN_MAX.
+_FALLBACKS: Final = (65_536, 24_576, 10_240)
+
+
+def allow_files() -> int:
+    """Raise the limit of open files as far as the system lets us. Returns the limit."""
+    allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    for wanted in (most, *(number for number in _FALLBACKS if number > allowed)):
+        with suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
+            return _number(wanted)
+    return _number(allowed)
+
+
+def callers_max(wanted: int) -> int:
+    """How many unidentified callers of one kind may be connected: `wanted`, or fewer under a low limit."""
+    return min(wanted, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[1]) // _CALLER_SHARE)
+
+
+def clients_max(files_max: int, *, has_tls: bool) -> int:
+    """How many clients may be connected under this limit. Raises ConfigError if it is too low to run a node."""
+    if files_max < FILES_MIN:
+        raise ConfigError(
+            f"this process may open {files_max} files, and a node needs at least {FILES_MIN}. Raise the hard limit: "
+            "LimitNOFILE=65536 under systemd, --ulimit nofile=65536 for a container, `ulimit -n 65536` in a shell"
+        )
+    callers = _CALLER_KINDS * callers_max(files_max // _CALLER_SHARE) if has_tls else 0
+    return files_max - _OWN_FILES - callers
+
+
+def _number(limit: int) -> int:
+    return 2**31 if limit == resource.RLIM_INFINITY else limit
