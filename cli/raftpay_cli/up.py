@@ -16,7 +16,7 @@ from rich.text import Text
 
 from raftpay.errors import LocalClusterError
 from raftpay.ops.control import Order, send
-from raftpay.ops.local import CONFIG_NAME, LocalCluster
+from raftpay.ops.local import CONFIG_NAME, LocalCluster, create_owned
 from raftpay.ops.supervisor import Ending, Supervisor
 from raftpay_cli.command import Command, data_option, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -50,8 +50,8 @@ def up(
 ) -> int:
     """Run a local cluster: three or five node processes, their data and logs in one directory.
 
-    The first time, DIR/cluster.toml is written with free ports and a new cluster id, and the cluster is founded. After
-    that it is used as it is, and missing data is an error, never the start of a new ledger.
+    The first time, DIR/cluster.toml is written with free ports and a new cluster id, and the cluster is bootstrapped.
+    After that the file is used as it is, and missing data is an error, never the start of a new ledger.
 
     Each node appends its log to DIR/n1.log … Ctrl-C stops the nodes cleanly, a second one kills them; they never
     outlive this command. A node that dies by itself is reported, and stays down until `raftpay local start`.
@@ -151,7 +151,7 @@ def _detach(settings: Settings, cluster: LocalCluster) -> int:
     cluster.open()
     cluster.stop()
     log = cluster.directory / LOG_NAME
-    with log.open("wb") as output:
+    with open(log, "wb", opener=create_owned) as output:
         process = subprocess.Popen(
             [sys.executable, "-m", "raftpay_cli", "up", "--data", str(cluster.directory)],
             stdin=subprocess.DEVNULL,

@@ -1,13 +1,15 @@
 """The protocol between `raftpay local …` and the supervisor that owns the processes: one JSON line each way on a unix
 socket.
 
-The socket is in the cluster's directory. Its path may exceed the kernel's limit of 108 bytes, so both ends reach it
-through an open handle of the directory. supervisor.py executes the orders.
+The socket is in the cluster's directory. Its path may exceed the kernel's limit of some 100 bytes, so both ends reach
+it through an open handle of the directory, or without /proc through a temporary link.
+supervisor.py executes the orders.
 """
 
 import contextlib
 import os
 import socket
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Literal
@@ -78,6 +80,12 @@ def decode_order(line: bytes) -> Order:
 @contextlib.contextmanager
 def socket_path(directory: Path) -> Iterator[str]:
     """A short path to the control socket in this directory, valid within the context."""
+    if not os.path.isdir("/proc/self/fd"):
+        # Not $TMPDIR, which may be long itself.
+        with tempfile.TemporaryDirectory(dir="/tmp") as folder:
+            os.symlink(directory.absolute(), f"{folder}/link")
+            yield f"{folder}/link/{SOCKET_NAME}"
+        return
     handle = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         yield f"/proc/self/fd/{handle}/{SOCKET_NAME}"

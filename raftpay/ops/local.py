@@ -33,6 +33,7 @@ from raftpay.ops.found import try_found
 from raftpay.ops.ports import LOOPBACK, fixed_ports, free_pairs
 from raftpay.ops.probe import is_serving, probe
 from raftpay.storage.directory import IDENTITY_NAME
+from raftpay.storage.owners import make_folders, open_or_create
 
 CONFIG_NAME: Final = "cluster.toml"
 LOCK_NAME: Final = "local.lock"
@@ -192,8 +193,8 @@ class LocalCluster:
         if self._lock_file is not None:
             return
         try:
-            self.directory.mkdir(parents=True, exist_ok=True)
-            lock_file = os.open(self.directory / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            make_folders(self.directory, 0o777)
+            lock_file = open_or_create(self.directory / LOCK_NAME, os.O_RDWR)
         except OSError as error:
             raise ConfigError(
                 f"{self.directory}: cannot be used as the cluster's directory ({error.strerror})"
@@ -387,12 +388,13 @@ class LocalCluster:
             text = render_local(cluster_id=f"local-{secrets.token_hex(4)}", ports=ports)
             text += f"\n{self._settings}\n" if self._settings else ""
             draft = self.config_path.with_suffix(".new")
-            draft.write_text(text)
+            with open(draft, "w", opener=create_owned) as file:
+                file.write(text)
             load(draft)
-            self._new_path.touch()
+            os.close(create_owned(self._new_path, os.O_WRONLY))
             draft.replace(self.config_path)
         elif self._is_new:
-            self._new_path.touch()
+            os.close(create_owned(self._new_path, os.O_WRONLY))
         config = load(self.config_path)
         if self._wanted_nodes not in (None, len(config.nodes)):
             raise ConfigError(
@@ -412,8 +414,8 @@ class LocalCluster:
         if not self._new_path.exists() and len(gone) > len(self.names) // 2:
             raise LocalClusterError(
                 f"{', '.join(str(node.data) for node in gone)}: no data there, although the cluster of "
-                f"{self.config_path} has been founded. Put the directories back, or mount them. To start a new ledger, "
-                "choose another directory, or run `raftpay up --found`"
+                f"{self.config_path} has been bootstrapped. Put the directories back, or mount them. To start a new "
+                "ledger, choose another directory, or run `raftpay up --found`"
             )
 
     def _found_if_new(self, timeout_s: float) -> None:
@@ -434,7 +436,7 @@ class LocalCluster:
     def _spawn(self, node: _Node, guarded: int) -> None:
         assert self._lock_file is not None
         now = datetime.datetime.now(tz=datetime.UTC)
-        with node.log.open("ab") as log:
+        with open(node.log, "ab", opener=create_owned) as log:
             log.write(f"--- {now:%Y-%m-%d %H:%M:%S}Z {node.name} is started\n".encode())
             log.flush()
             node.log_start = log.tell()
@@ -525,6 +527,11 @@ class LocalCluster:
             if self._lock_file is not None:
                 os.close(self._lock_file)
                 self._lock_file = None
+
+
+def create_owned(path: Path | str, flags: int) -> int:
+    """An opener for files beside the nodes' data, so that a run with sudo does not lock out the directory's owner."""
+    return open_or_create(Path(path), flags, 0o666)
 
 
 def _close_guard(node: _Node) -> None:

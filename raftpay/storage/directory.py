@@ -8,7 +8,7 @@ import fcntl
 import json
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from crc32c import crc32c
@@ -16,6 +16,7 @@ from crc32c import crc32c
 from raftpay.errors import CorruptionError, DataDirectoryError, FormatVersionError
 from raftpay.storage.disk import RealDisk, storage_error
 from raftpay.storage.files import read_whole, save_durably, temporary_name
+from raftpay.storage.owners import inherit_owner_below, make_folders, open_or_create
 from raftpay.storage.records import REBUILD_ADVICE
 
 FORMAT_VERSION = 1
@@ -23,6 +24,8 @@ IDENTITY_NAME = "identity"
 LOCK_NAME = "lock"
 # What an unclaimed directory may contain: leftovers of a first start, and what a new filesystem brings.
 _HARMLESS_NAMES = {LOCK_NAME, temporary_name(IDENTITY_NAME), "lost+found"}
+# Begins the names of folders with earlier data, which `raftpay node rebuild` leaves in a directory it cannot rename.
+ASIDE_PREFIX = "aside-"
 
 
 class DataDirectory:
@@ -57,13 +60,14 @@ class DataDirectory:
         """
         _make(path)
         directory = cls(path, take_lock(path))
-        if found := directory._strangers():
+        if found := contents(path):
             directory.close()
             raise DataDirectoryError(f"{path} is not empty: it contains {', '.join(found[:5])}")
         return directory
 
     def assign(self, cluster_id: str, node_name: str) -> None:
         """The directory is complete, and belongs to this node from now on. Durable."""
+        inherit_owner_below(self.path)
         save_durably(self.disk, IDENTITY_NAME, _encode_identity(cluster_id, node_name))
 
     def close(self) -> None:
@@ -74,7 +78,7 @@ class DataDirectory:
 
     def _check_identity(self, cluster_id: str, node_name: str) -> None:
         if not self.disk.exists(IDENTITY_NAME):
-            if strangers := self._strangers():
+            if strangers := contents(self.path):
                 raise DataDirectoryError(
                     f"{self.path} has no file {IDENTITY_NAME!r}, but contains {', '.join(strangers[:5])}: it is not a "
                     "raftpay data directory, or a damaged one. Give the node an empty one, or put back what was there"
@@ -88,9 +92,10 @@ class DataDirectory:
                 f"cluster {cluster_id!r}. Correct `data` in the cluster file, or give this node its own directory"
             )
 
-    def _strangers(self) -> list[str]:
-        """What a directory that belongs to no node should not contain."""
-        return sorted(set(self.disk.list()) - _HARMLESS_NAMES)
+
+def contents(path: Path) -> list[str]:
+    """The names in a directory, except those that an empty data directory may have. Raises StorageError."""
+    return [name for name in RealDisk(path).list() if name not in _HARMLESS_NAMES and not name.startswith(ASIDE_PREFIX)]
 
 
 def read_identity(path: Path) -> tuple[str, str]:
@@ -129,10 +134,8 @@ def held_unused(path: Path) -> Iterator[bool]:
 
 def _make(path: Path) -> None:
     """Create the folder and its parents, durably."""
-    missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     try:
-        for folder in reversed(missing):
-            folder.mkdir(mode=0o700, exist_ok=True)
+        for folder in make_folders(path):
             RealDisk(folder.parent).fsync_folder()
     except OSError as error:
         raise storage_error(error, f"making the data directory {path}") from error
@@ -143,7 +146,12 @@ def _make(path: Path) -> None:
 def take_lock(path: Path) -> int:
     """The open and locked lock file. The lock ends with the process, however it ends."""
     try:
-        fd = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        fd = open_or_create(path / LOCK_NAME, os.O_RDWR | os.O_NOFOLLOW)
+    except PermissionError as error:
+        raise DataDirectoryError(
+            f"{path}: user {os.geteuid()} may not write there. Run this as the directory's owner, or give it to the "
+            f"node's user: chown -R USER {path}"
+        ) from error
     except OSError as error:
         raise storage_error(error, f"opening {path / LOCK_NAME}") from error
     try:
@@ -154,8 +162,10 @@ def take_lock(path: Path) -> int:
         raise DataDirectoryError(
             f"{path} is in use by process {holder}. Stop that process, or give this node its own directory"
         ) from error
-    os.ftruncate(fd, 0)
-    os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+    # The number is only for the message above, and a full disk must not keep a node from starting.
+    with suppress(OSError):
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
     return fd
 
 

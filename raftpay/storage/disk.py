@@ -9,7 +9,7 @@ Callers may rely on this, and no more:
 - `pwrite` is durable after a later `fdatasync` of the file; until then any subset of its sectors may be lost. A sector
   is atomic.
 - a created, renamed or removed name is durable after `fsync_folder` of its folder.
-- a preallocated range reads as zeros, and writing to it always finds space.
+- a preallocated range reads as zeros. Writing to it finds space, except on a copy-on-write file system.
 """
 
 import errno
@@ -22,16 +22,14 @@ from pathlib import Path
 from typing import ClassVar, Protocol
 
 from raftpay.errors import DiskFullError, StorageError, UnreadableError
+from raftpay.storage import system
+from raftpay.storage.owners import inherit_owner
 
 SECTOR_BYTES = 512
 # The unit in which the kernel caches, reads and drops data.
 PAGE_BYTES = 4096
 # Zeros are written and synced in slices, so that the journal's own fdatasync never waits for much more than one.
 ZERO_SLICE_BYTES = 1 << 20
-# The kernel may cache what one write brings as one large page, which each later fsync then goes through.
-_ZEROS = bytes(128 * 1024)
-# Read errors: the medium failed, or a filesystem with checksums found a wrong one.
-_UNREADABLE = (errno.EIO, errno.EUCLEAN, errno.EBADMSG)
 
 
 class DiskFile(Protocol):
@@ -156,7 +154,7 @@ class RealFile:
                 parts.append(data)
             return b"".join(parts)
         except OSError as error:
-            if error.errno in _UNREADABLE:
+            if error.errno in system.UNREADABLE:
                 raise unreadable_error(self.name, offset + done, os.strerror(error.errno)) from error
             raise storage_error(error, f"reading {self.name} at byte {offset}") from error
 
@@ -171,18 +169,17 @@ class RealFile:
 
     def preallocate(self, size: int) -> None:
         try:
-            os.posix_fallocate(self._fd, 0, size)
+            system.allocate(self._fd, size)
         except OSError as error:
             raise storage_error(error, f"allocating {size} bytes for {self.name}") from error
 
     def begin_flush(self, size: int, offset: int) -> None:
         # On Linux this starts writing dirty pages. The next fdatasync reports any error.
-        with suppress(OSError, AttributeError):
-            os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
+        system.drop_cached(self._fd, size, offset)
 
     def fdatasync(self) -> None:
         try:
-            os.fdatasync(self._fd)
+            system.sync_file(self._fd)
         except OSError as error:
             raise storage_error(error, f"syncing {self.name}") from error
 
@@ -197,6 +194,15 @@ class RealFile:
             return os.fstat(self._fd).st_size
         except OSError as error:
             raise storage_error(error, f"asking for the size of {self.name}") from error
+
+    def is_at(self, path: Path) -> bool:
+        """Whether the path still leads to this very file."""
+        try:
+            return os.path.samestat(os.fstat(self._fd), os.stat(path))
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        except OSError as error:
+            raise storage_error(error, f"looking for {path}") from error
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -220,13 +226,13 @@ class UncachedFile(RealFile):
 
     def _drop(self, size: int, offset: int) -> None:
         start, stop = offset - offset % PAGE_BYTES, -(-(offset + size) // PAGE_BYTES) * PAGE_BYTES
-        os.posix_fadvise(self._fd, start, stop - start, os.POSIX_FADV_DONTNEED)
+        system.drop_cached(self._fd, stop - start, start)
 
 
 class RealDisk:
     """A folder of the operating system.
 
-    root: an existing folder. Only files below it are touched.
+    root: an existing folder. Only files below it are touched. What root creates gets its owner as in owners.py.
     """
 
     def __init__(self, root: Path) -> None:
@@ -249,6 +255,7 @@ class RealDisk:
             fd = os.open(self.root / name, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         except OSError as error:
             raise storage_error(error, f"creating {name} in {self.root}") from error
+        inherit_owner(fd, (self.root / name).parent)
         return RealFile(fd, name)
 
     def exists(self, name: str) -> bool:
@@ -269,10 +276,13 @@ class RealDisk:
             raise storage_error(error, f"listing {self.root / folder}") from error
 
     def make_folder(self, folder: str) -> None:
+        path = self.root / folder
         try:
-            (self.root / folder).mkdir(mode=0o700, exist_ok=True)
+            if not path.is_dir():
+                path.mkdir(mode=0o700, exist_ok=True)
+                inherit_owner(path, path.parent)
         except OSError as error:
-            raise storage_error(error, f"making the folder {self.root / folder}") from error
+            raise storage_error(error, f"making the folder {path}") from error
         self.fsync_folder(os.path.dirname(folder))
 
     def rename(self, old: str, new: str) -> None:
@@ -291,7 +301,7 @@ class RealDisk:
         try:
             fd = os.open(self.root / folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                os.fsync(fd)
+                system.sync_folder(fd)
             finally:
                 os.close(fd)
         except OSError as error:
@@ -350,8 +360,8 @@ class RealPreparation:
             for offset in range(0, self._filled_bytes, ZERO_SLICE_BYTES):
                 if self._is_wanted.is_set():
                     return
-                for start in range(offset, min(offset + ZERO_SLICE_BYTES, self._size), len(_ZEROS)):
-                    file.pwrite(_ZEROS[: self._size - start], start)
+                for start in range(offset, min(offset + ZERO_SLICE_BYTES, self._size), len(system.ZEROS)):
+                    file.pwrite(system.ZEROS[: self._size - start], start)
                 file.fdatasync()
             self._disk.fsync_folder(os.path.dirname(self._name))
             self._is_linked = True

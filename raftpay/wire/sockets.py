@@ -7,7 +7,9 @@ each call, because a host may move.
 import asyncio
 import socket
 import struct
+import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from raftpay.addresses import split_address
@@ -28,8 +30,12 @@ UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
 # Length of struct tcp_info (linux/tcp.h) up to tcpi_delivery_rate, a u64 of bytes per second, and that field's offset.
 _TCP_INFO_BYTES: Final = 168
 _DELIVERY_RATE: Final = 160
+# TCP options that not every system has; None where it is missing. macOS calls the first TCP_KEEPALIVE.
+_TCP_KEEPIDLE: Final[int | None] = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
+_TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
+_TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if sys.platform == "linux" else None
 # A Python that was built for old systems, as conda's is, lacks this name of linux/tcp.h.
-_TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+_TCP_NOTSENT_LOWAT: Final[int | None] = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
@@ -61,9 +67,9 @@ async def listen(
     # Connections inherit the options of their listener.
     for listener in server.sockets:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, IDLE_S_MAX)
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10)
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 6)
+        _tune(listener, _TCP_KEEPIDLE, IDLE_S_MAX)
+        _tune(listener, socket.TCP_KEEPINTVL, 10)
+        _tune(listener, socket.TCP_KEEPCNT, 6)
     return Listener(server, handshakes)
 
 
@@ -159,21 +165,28 @@ class SendBuffer:
         raw = transport.get_extra_info("socket")
         self._socket: socket.socket | None = None
         if raw is not None and raw.family in (socket.AF_INET, socket.AF_INET6):
-            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
-            raw.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MIN)
+            _tune(raw, socket.TCP_NODELAY, 1)
+            _tune(raw, _TCP_USER_TIMEOUT, UNACKNOWLEDGED_MS_MAX)
+            _tune(raw, _TCP_NOTSENT_LOWAT, UNSENT_BYTES_MIN)
             self._socket = raw
 
     def follow_line(self) -> None:
         """Let the kernel buffer what the line carries in UNSENT_S. Called when the kernel takes no more."""
-        if self._socket is None:
+        if self._socket is None or _TCP_INFO is None:
             return
-        info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
+        info = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_BYTES)
         if len(info) < _TCP_INFO_BYTES:
             return  # a kernel before 4.9
         (rate_bytes_s,) = struct.unpack_from("=Q", info, _DELIVERY_RATE)
         unsent = min(max(UNSENT_BYTES_MIN, int(rate_bytes_s * UNSENT_S)), UNSENT_BYTES_MAX)
-        self._socket.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, unsent)
+        _tune(self._socket, _TCP_NOTSENT_LOWAT, unsent)
+
+
+def _tune(connection: socket.socket, option: int | None, value: int) -> None:
+    """Set a TCP option if the system has it. macOS refuses all of them on a connection that has just been reset."""
+    if option is not None:
+        with suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 def _is_ipv4(host: str) -> bool:

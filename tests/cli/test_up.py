@@ -273,7 +273,7 @@ def test_data_that_is_gone_is_an_error_and_no_new_ledger_unless_asked_for() -> N
 
     assert refused.returncode == ExitCode.NODE_FAILED
     assert "n3: no data there, although" in refused.stderr
-    assert "has been founded. Put the directories back, or mount them" in refused.stderr
+    assert "has been bootstrapped. Put the directories back, or mount them" in refused.stderr
     with run_up("--found") as up:
         up.wait_ready()
 
