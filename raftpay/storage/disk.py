@@ -155,7 +155,7 @@ class RealFile:
             return b"".join(parts)
         except OSError as error:
             if error.errno in system.UNREADABLE:
-                raise unreadable_error(self.name, offset + done, os.strerror(error.errno)) from error
+                raise unreadable_error(self.name, offset + done, str(error.strerror)) from error
             raise storage_error(error, f"reading {self.name} at byte {offset}") from error
 
     def pwrite(self, data: bytes, offset: int) -> None:
