@@ -147,6 +147,12 @@ class Greeting(Request, frozen=True):
     lineage: Unsigned | None = None
 
 
+class OpenBooks(Request, frozen=True):
+    """replaces: the bootstrap id of the cluster that this closes for good; needed if it cannot be seen to be down."""
+
+    replaces: Unsigned | None = None
+
+
 class TakeOver(Request, frozen=True):
     """accepts_loss: go on without what the other cluster has not backed up."""
 
@@ -219,7 +225,8 @@ class ScrubInfo(Struct, kw_only=True):
 class ShippingInfo(Struct, frozen=True):
     """The continuous backup. is_shipping: whether it is this node's task at present.
 
-    behind_s: how long ago the backup had everything that the node had applied. problem: why it stands still, or "".
+    behind_s: how long ago the backup could restore everything that the node had applied.
+    problem: why it is stalled, or "".
     """
 
     is_shipping: bool
@@ -228,11 +235,13 @@ class ShippingInfo(Struct, frozen=True):
 
 
 class EpochInfo(Struct, frozen=True):
-    """The books between two recoveries. number: grows by one with each restore.
+    """The ledger between two recoveries. number: grows by one with each restore.
 
-    is_open: whether they take writes. time: of the last event in the books that were restored, 0 if they began empty.
-    lineage: another number once books may have lost payments, 0 at first. is_ended: another cluster goes on with them.
-    origin_id: the founding whose books were restored, 0 if they began empty or a node of an older release answers.
+    is_open: whether it takes writes. time: of the last event that was restored, 0 if the ledger began empty.
+    lineage: changes whenever payments may have been lost, 0 at first. is_ended: another cluster has taken over.
+    origin_id: the bootstrap id of the cluster that it was restored from; 0 if it began empty, or an older release
+        answers.
+    is_copy: it is a test copy (`restore --copy`), and payments made in it are not real.
     """
 
     number: int = 1
@@ -241,16 +250,31 @@ class EpochInfo(Struct, frozen=True):
     lineage: int = 0
     is_ended: bool = False
     origin_id: int = 0
+    is_copy: bool = False
+
+
+class Predecessor(Struct, frozen=True, kw_only=True):
+    """The cluster that opening a restored ledger closes for good. founding_id: its bootstrap id.
+
+    nodes: their peer addresses by name, if its backup names them. time: of its last backup, 0 if there is none.
+    is_fenced: whether it watches this backup target; if not, opening cannot stop it.
+    """
+
+    founding_id: int
+    nodes: dict[str, str]
+    time: int
+    is_fenced: bool
 
 
 class Opening(Struct, frozen=True):
-    """What opening the books will do. due_count: how many pending transfers expire at once; due: the ids of the first
-    thousand, the earliest first.
+    """What opening the ledger will do. due_count: how many pending transfers expire at once; due: the ids of the first
+    thousand, the earliest first. predecessor: None for a copy, or without a backup target.
     """
 
     epoch: EpochInfo
     due_count: int
     due: list[str]
+    predecessor: Predecessor | None = None
 
 
 class FollowingInfo(Struct, frozen=True):
@@ -291,6 +315,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     clock_error_max_s: from the cluster file; a clock that is off by more than half of it is wrong.
     scrub: the damage found on its disk. founding_id: the founding that its data belongs to, 0 for none.
     waits_for: what keeps it from taking part and what to do, "" if nothing does.
+    refusal: why it takes no payments although it leads an open ledger, and what to do; "" if it does, or does not lead.
     certificate_expires_s: when its certificate or its CA expires, in seconds since the epoch; None without TLS.
     shipping: None if the cluster file names no place for backups. following: None if this is no standby.
     is_compiled: whether it runs the compiled ledger; if not, the same in Python, several times slower.
@@ -326,6 +351,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     founding_id: int = 0
     epoch: EpochInfo = EpochInfo()
     waits_for: str = ""
+    refusal: str = ""
     certificate_expires_s: float | None = None
     shipping: ShippingInfo | None = None
     following: FollowingInfo | None = None

@@ -30,6 +30,7 @@ FLOORS = {
     "operations": 1,
     "raft": 2,
     "client": 2,
+    "health": 2,
     "replica": 3,
     "payments": 3,
     "service": 4,

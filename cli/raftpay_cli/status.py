@@ -14,7 +14,7 @@ from rich.text import Text
 
 from raftpay.client import NodeStatus
 from raftpay.errors import ConfigError
-from raftpay.operations import ShippingInfo
+from raftpay.health import backup_problem
 from raftpay.ops.drills.history import FOLDER_NAME, PastDrill, history
 from raftpay.ops.members import ClusterView, SeenNode
 from raftpay_cli.command import Command, pass_settings
@@ -27,8 +27,6 @@ WATCH_INTERVAL_S: Final = 1.0
 ANSWER_TIMEOUT_S: Final = 1.5
 # Certificates are renewed by people.
 EXPIRY_WARNING_S: Final = 30 * 86_400
-# The backup is usually a second old.
-BACKUP_WARNING_S: Final = 30.0
 # Standards ask for a drill every year.
 DRILL_WARNING_S: Final = 365 * 86_400
 
@@ -39,8 +37,9 @@ DRILL_WARNING_S: Final = 365 * 86_400
 def status(settings: Settings, watch: bool) -> int:
     """Show every node: role, term, committed and applied index, lag, up or down.
 
-    The members are those named by the nodes, whatever the cluster file says. Exits with 0 if a node leads with a
-    majority behind it, even if others are down, and with 3 otherwise.
+    The members are those named by the nodes, whatever the cluster file says. Exits with 3 if there is no leader, or an
+    open ledger cannot take payments; with 1 if it can, but its backup has been stalled for 30 seconds; otherwise with
+    0, even if a minority of the nodes is down.
     """
     if watch:
         if settings.is_json:
@@ -48,7 +47,14 @@ def status(settings: Settings, watch: bool) -> int:
         _watch(settings)
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     emit(_value(settings, view), is_json=settings.is_json, table=lambda: tables(settings, view))
-    return ExitCode.OK if view.leader is not None else ExitCode.NODE_FAILED
+    if view.leader is None or view.leader.refusal:
+        return ExitCode.NODE_FAILED
+    return ExitCode.REFUSED if _backup_problem(view) else ExitCode.OK
+
+
+def _backup_problem(view: ClusterView) -> str:
+    nodes = [node.status for node in view.nodes if node.status is not None]
+    return "" if view.leader is None else backup_problem(view.leader, nodes)
 
 
 def _watch(settings: Settings) -> None:
@@ -77,6 +83,8 @@ def _value(settings: Settings, view: ClusterView) -> dict[str, Any]:  # Any: wha
         last = _last_restore(settings, view)
     return {
         "leader": None if view.leader is None else view.leader.name,
+        "refusal": "" if view.leader is None else view.leader.refusal,
+        "backup_problem": _backup_problem(view),
         "last_restore_drill": None if last is None else last.began_at,
         "nodes": nodes,
     }
@@ -115,21 +123,17 @@ def _role(node: SeenNode, found: NodeStatus) -> str:
 def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
     if len(view.ledgers) > 1:
         yield Text(
-            f"There are {len(view.ledgers)} ledgers under this name, founded separately: "
+            f"There are {len(view.ledgers)} ledgers under this name, bootstrapped separately: "
             f"{'; '.join(map(', '.join, view.ledgers))}. Keep all data directories until you know which one is right.",
             style="bold red",
         )
     if view.leader is not None and not view.leader.epoch.is_open:
         yield _closed(view.leader)
     yield from _wrong_clocks(view)
-    backups = [node.status.shipping for node in view.nodes if node.status is not None and node.status.shipping]
-    is_open = view.leader is None or view.leader.epoch.is_open
-    if is_open and backups and not any(shipping.is_shipping for shipping in backups):
-        yield Text(
-            "No node that answers makes the continuous backup: every node needs the section [backup] in its cluster "
-            "file, and there must be a leader",
-            style="yellow",
-        )
+    if step := _next_step(view):
+        yield Text(step, style="bold red")
+    if stalled := _backup_problem(view):
+        yield Text(f"Backup: {stalled}", style="bold red")
     for node in view.nodes:
         if node.status is None:
             yield Text(f"{node.name}: {node.problem}", style="dim")
@@ -138,8 +142,8 @@ def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
             yield Text(f"{node.name} waits: {node.status.waits_for}", style="yellow")
         if (expires_s := node.status.certificate_expires_s) is not None:
             yield from _old_certificate(node.name, expires_s - time.time())
-        if (shipping := node.status.shipping) is not None and shipping.is_shipping:
-            yield from _old_backup(node.name, shipping)
+        if (shipping := node.status.shipping) is not None and shipping.problem and shipping.problem not in stalled:
+            yield Text(f"{node.name}, backup: {shipping.problem}", style="yellow")
         for damaged in node.status.scrub.damaged:
             yield Text(f"{node.name}: damage on its disk, not repaired yet: {damaged}", style="bold red")
     slow = [node.name for node in view.nodes if node.status is not None and not node.status.is_compiled]
@@ -158,26 +162,40 @@ def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
         yield Text(f"In {settings.config_path()}, but not a member: {', '.join(sorted(gone))}", style="dim")
 
 
+def _next_step(view: ClusterView) -> str:
+    """What to do about a cluster that takes no payments; "" if it does, or the nodes say it themselves."""
+    if view.leader is not None:
+        return view.leader.refusal and f"{view.leader.name} takes no payments: {view.leader.refusal}"
+    members = [node for node in view.nodes if node.is_member]
+    up = [node for node in members if node.status is not None]
+    voting = [node for node in up if node.status is not None and node.status.members_index and node.status.is_voter]
+    if (up and not voting) or not all(node.is_down for node in members if node not in up):
+        return ""
+    if 2 * len(voting) > len(members):
+        return (
+            "A majority is up, so an election should end within seconds: run `raftpay status` again. If it does not, "
+            "the nodes cannot reach each other's peer ports, and their logs say why"
+        )
+    lost = (
+        "If most disks are lost for good, stop all nodes, then use `raftpay recover plan` on the surviving disks, or "
+        "`raftpay restore` from the backup"
+    )
+    if down := [node.name for node in members if node.is_down]:
+        return f"Start {', '.join(down)} again, with their own disks: `raftpay node run --name {down[0]}`. {lost}"
+    return f"Too few nodes have their data: start the others with their own disks. {lost}"
+
+
 def _closed(leader: NodeStatus) -> Text:
     if leader.epoch.is_ended:
-        return Text("The books are closed for good: another cluster goes on with them", style="bold red")
+        return Text("This ledger is closed for good: another cluster has taken over", style="bold red")
     if (following := leader.following) is not None:
         if following.problem:
             return Text(f"This standby does not follow {following.source}: {following.problem}", style="bold red")
         age = f", {duration(time.time() - following.time / 1e9)} behind" if following.time else ""
         return Text(f"This standby follows {following.source}{age}. It takes no payments")
     at = moment(leader.epoch.time)
-    told = (
-        f"The books are closed: they were restored as of {at}, answer queries, and take payments after `raftpay open`"
-    )
+    told = f"The ledger was restored as of {at}. It answers queries, and takes payments after `raftpay open`"
     return Text(told, style="bold yellow")
-
-
-def _old_backup(name: str, shipping: ShippingInfo) -> Iterator[Text]:
-    if shipping.behind_s > BACKUP_WARNING_S:
-        why = shipping.problem or "the target is too slow, or does not answer"
-        told = f"{name}: the backup has stood still for {duration(shipping.behind_s)}: {why}"
-        yield Text(told, style="bold red")
 
 
 def _last_restore(settings: Settings, view: ClusterView) -> PastDrill | None:
@@ -239,13 +257,16 @@ def _headline(view: ClusterView) -> Text:
     members = [node for node in view.nodes if node.is_member]
     up = [node.status for node in members if node.status is not None]
     clusters = sorted({status.cluster_id for status in up})
-    line = Text.assemble("cluster ", (", ".join(clusters) or "?", "bold"), f": {len(up)} of {len(members)} nodes up, ")
+    kind = "TEST COPY of cluster " if any(status.epoch.is_copy for status in up) else "cluster "
+    line = Text.assemble(kind, (", ".join(clusters) or "?", "bold"), f": {len(up)} of {len(members)} nodes up, ")
     if view.leader is not None:
         epoch = f" in epoch {view.leader.epoch.number}" if view.leader.epoch.number > 1 else ""
+        if view.leader.refusal:
+            return line.append_text(Text(f"{view.leader.name} leads{epoch} but takes no payments", style="bold red"))
         return line.append_text(Text(f"{view.leader.name} leads{epoch}", style="green"))
-    why = "no node leads: nothing can be paid until a majority is up"
+    why = "no leader: payments are stopped"
     if not up and any(not node.is_down for node in members):
         return Text("No node tells us its state. That does not mean that they are down: see below", style="bold red")
     if up and not any(status.members_index for status in up):
-        why = "no node has data: nothing can be paid"
+        why = "no node has data: payments are stopped"
     return line.append_text(Text(why, style="bold red"))

@@ -57,6 +57,10 @@ class Fence:
     def may_acknowledge(self) -> bool:
         return self._now_s() < self._until_s
 
+    @property
+    def refusal(self) -> str:
+        return "" if self.may_acknowledge() else "the backup target has been out of reach for longer than lease_s"
+
     async def inherit(self) -> None:
         """Make this cluster the heir of the one whose books were restored here: somebody else may recover them too.
 

@@ -30,6 +30,7 @@ class Epoch(Struct, frozen=True, array_like=True):
     origin: the epoch from which the books come, which was that of founding origin_id; None if they began empty.
     index, time: how far they come from there: the last log entry, and the time after which payments may be missing.
     heir: the founding that goes on with these books, which are closed for good then; 0 for none.
+    is_copy: a test copy, which never touches a backup target. Releases that do not know the field ignore it.
     """
 
     number: int = 1
@@ -40,6 +41,7 @@ class Epoch(Struct, frozen=True, array_like=True):
     time: int = 0
     origin_id: int = 0
     heir: int = 0
+    is_copy: bool = False
 
     def restored(self, founding_id: int, *, lineage: int, index: int, time: int) -> "Epoch":
         """The epoch of books that are restored from this one, which was that of the founding. lineage: theirs."""

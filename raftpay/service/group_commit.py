@@ -45,15 +45,11 @@ OUT_OF_TURN: Final = (
     "written: send it without `after` once that one has its results"
 )
 CLOSED: Final = (
-    "the books are closed: they were restored from a backup, and may lack payments. Nothing was written. An admin "
-    "opens them with `raftpay open`"
+    "the ledger is read-only: it was restored from a backup, and may lack payments. Nothing was written. An admin "
+    "opens it with `raftpay open`"
 )
 FOLLOWS: Final = "this is a standby, which takes no payments. Nothing was written: use the cluster that it follows"
-ENDED: Final = "another cluster goes on with these books. Nothing was written: use the addresses of its nodes"
-FENCED: Final = (
-    "another cluster may go on with these books: its name is in the backup, or the backup has been out of reach for "
-    "longer than lease_s. Nothing was written"
-)
+ENDED: Final = "another cluster has taken over this ledger. Nothing was written: use the addresses of its nodes"
 
 # If a clock is set while a timer runs, the timer stays wrong until it fires: check again at least this often.
 SWEEP_TIMER_MAX_S: Final = 30.0
@@ -74,7 +70,8 @@ READY_TIMER_S: Final = 0.05
 class GroupCommit:
     """The queue in front of the log, and the commands in the log that are not applied yet.
 
-    may_acknowledge: False once another cluster may have gone on with the books.
+    may_acknowledge: False once another cluster may have taken over the ledger.
+    host_refusal: why this node's host cannot take writes, and what to do; "" if it can.
     """
 
     def __init__(self, config: ClusterConfig, replica: Replica, refusals: Refusals, fence: Fences | None) -> None:
@@ -105,6 +102,8 @@ class GroupCommit:
         self._sweep_due = 0
         self._drained: asyncio.Future[None] | None = None
         self.may_acknowledge: Callable[[], bool] = (lambda: True) if fence is None else fence.may_acknowledge
+        self._fence = fence
+        self.host_refusal: Callable[[], str] = lambda: ""
         # Ends the rest that sealing has asked for. Until then so many more events of small requests may pass.
         self._rest_timer: asyncio.TimerHandle | None = None
         self._rest_events = 0
@@ -115,6 +114,23 @@ class GroupCommit:
     def in_flight_count(self) -> int:
         """Commands in the log that are not applied yet."""
         return len(self._in_flight)
+
+    @property
+    def refusal(self) -> str:
+        """Why this node takes no payments although it leads an open ledger, and what to do; "" if it does."""
+        if not self._raft.is_ready or not self._machine.epoch.is_open:
+            return ""
+        if why := (self._fence is not None and self._fence.refusal) or self.host_refusal():
+            return why
+        if self._is_disk_full:
+            return "its disk is full. Free some space, and payments resume by themselves"
+        if any(batch and batch[0].deadline < self._loop.time() for batch in self._in_flight.values()):
+            return "a majority does not store what it is sent. Look at the logs and disks of the nodes that lag"
+        try:
+            self._raft.notes.time_ns()
+        except ClockError as error:
+            return str(error)
+        return ""
 
     # ---- incoming requests ------------------------------------------------------------------------------------------
 
@@ -131,13 +147,16 @@ class GroupCommit:
             raise NotLeaderError(self._raft.leader)
         if not self._machine.epoch.is_open:
             raise self._closed()
-        if not self.may_acknowledge():
-            raise ClosedBooksError(FENCED)
+        if self._fence is not None and not self._fence.may_acknowledge():
+            why = self._fence.refusal or "the leader is checking that no other cluster has taken over"
+            raise ClosedBooksError(f"nothing was written: {why}")
+        if why := self.host_refusal():
+            raise ClosedBooksError(f"nothing was written: {why}")
 
     def _closed(self) -> ClosedBooksError:
         if self._machine.epoch.heir:
             return ClosedBooksError(ENDED)
-        return ClosedBooksError(CLOSED if self._follows is None else FOLLOWS)
+        return ClosedBooksError(CLOSED if self._follows is None or self._machine.epoch.is_copy else FOLLOWS)
 
     def submit(self, call: Call, request: CheckedRequest, *, is_single: bool = False) -> None:
         """Queue a checked request. Its call is answered with [timestamp, results], or refused.

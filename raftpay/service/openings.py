@@ -23,7 +23,9 @@ _ENDED: Final = "another cluster goes on with these books: opened here too, ther
 
 
 def described(epoch: Epoch) -> EpochInfo:
-    return EpochInfo(epoch.number, epoch.is_open, epoch.time, epoch.lineage, epoch.heir != 0, epoch.origin_id)
+    return EpochInfo(
+        epoch.number, epoch.is_open, epoch.time, epoch.lineage, epoch.heir != 0, epoch.origin_id, epoch.is_copy
+    )
 
 
 class Openings:

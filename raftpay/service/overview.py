@@ -56,7 +56,7 @@ class Overview:
             )
         return MemberList(self._raft.members_index, self._raft.leader, found)
 
-    def status(self) -> NodeStatus:
+    def status(self, refusal: str = "") -> NodeStatus:
         raft, ledger, clocks = self._raft, self._ledger, self._raft.notes.clocks.offsets_ns()
         leader, tls = raft.leader, raft.options.tls
         return NodeStatus(
@@ -92,6 +92,7 @@ class Overview:
             founding_id=raft.founding_id,
             epoch=described(self._machine.epoch),
             waits_for=raft.waits_for,
+            refusal=refusal,
             certificate_expires_s=None if tls is None else tls.expires_s,
             shipping=self.shipping(),
             following=self.following(),

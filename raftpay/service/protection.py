@@ -15,6 +15,10 @@ class Fences(Protocol):
     def may_acknowledge(self) -> bool:
         """False once another cluster may have taken over the ledger."""
 
+    @property
+    def refusal(self) -> str:
+        """Why this leader may not acknowledge, and what to do; "" if it may, or is about to find out."""
+
     async def inherit(self) -> None:
         """Make this restored cluster the successor of its origin. Raises NotCommitted, Rejected, OutcomeUnknown."""
 

@@ -52,7 +52,7 @@ class Service:
             Operations.create_transfers: self.group_commit.submit,
             **{operation: partial(self._question, answer) for operation, answer in ANSWERS.items()},
             Operations.state_digest: self._state_digest,
-            Operations.status: lambda call, _: call.answer(self.overview.status()),
+            Operations.status: lambda call, _: call.answer(self.overview.status(self.group_commit.refusal)),
             Operations.members: lambda call, _: call.answer(self.overview.members()),
             Operations.log_in: self._log_in,
             **Acts(config, replica, self.group_commit, self._refusals).handlers,

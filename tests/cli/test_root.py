@@ -246,7 +246,7 @@ def test_what_is_piped_has_no_colours(empty_directory: Path) -> None:
     piped = subprocess.run([sys.executable, "-m", "raftpay_cli", "status"], capture_output=True, text=True, check=False)
 
     assert piped.returncode == ExitCode.NODE_FAILED
-    assert "no node leads" in piped.stdout
+    assert "no leader" in piped.stdout
     assert "\x1b" not in piped.stdout + piped.stderr
 
 

@@ -6,15 +6,17 @@ import time
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from rich.console import Console
 
 from raftpay.client import NodeStatus, PeerInfo
-from raftpay.operations import ShippingInfo
+from raftpay.operations import EpochInfo, ShippingInfo
 from raftpay.ops.demo.books import Finding
 from raftpay.ops.drills.folder import drill_folder, save
 from raftpay.ops.drills.history import FOLDER_NAME, JSON_NAME
 from raftpay.ops.drills.report import Course, conclude
 from raftpay.ops.members import ClusterView, SeenNode
+from raftpay_cli.root import root
 from raftpay_cli.settings import Settings
 from raftpay_cli.status import tables
 
@@ -65,17 +67,14 @@ def told(*found: NodeStatus, leader: NodeStatus | None = None, config: Path = Pa
             "n1: its certificate, or the CA's, expires in 29 d",
         ),
         ([status("n1", certificate_expires_s=time.time() - 5)], "has expired: no node will connect to it again"),
+        ([status("n1"), status("n2"), status("n3")], "A majority is up, so an election should end within seconds"),
         (
-            [status("n1", shipping=ShippingInfo(True, 90.0, "there is no folder /mnt/backup"))],
-            "n1: the backup has stood still for 1 min: there is no folder /mnt/backup",
-        ),
-        (
-            [status("n1", shipping=ShippingInfo(False, 0.0, "")), status("n2")],
-            "No node that answers makes the continuous backup",
+            [status("n1"), status("n2", members_index=0), status("n3", members_index=0)],
+            "`raftpay recover plan` on the surviving disks, or `raftpay restore`",
         ),
         (
             [status("n1", founding_id=7), status("n2", founding_id=8), status("n3", founding_id=7)],
-            "There are 2 ledgers under this name, founded separately: n1, n3; n2. Keep all data",
+            "There are 2 ledgers under this name, bootstrapped separately: n1, n3; n2. Keep all data",
         ),
     ],
     ids=[
@@ -83,13 +82,38 @@ def told(*found: NodeStatus, leader: NodeStatus | None = None, config: Path = Pa
         "all empty",
         "a certificate expires",
         "one has expired",
-        "a late backup",
-        "no backup",
+        "an election",
+        "a lost quorum",
         "two foundings",
     ],
 )
 def test_a_node_in_trouble_is_named_with_what_to_do(nodes: list[NodeStatus], said: str) -> None:
     assert said in told(*nodes)
+
+
+STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
+
+
+@pytest.mark.parametrize(
+    ("leader", "follower", "code", "said"),
+    [
+        ({}, {}, 0, "n1 leads"),
+        ({"refusal": "its disk is full"}, {}, 3, "n1 takes no payments: its disk is full"),
+        ({}, {"shipping": STALLED}, 1, "stalled for 90 s. n2 reports: there is no folder /mnt/backup"),
+        ({"shipping": ShippingInfo(True, 1.0, "")}, {"shipping": STALLED}, 0, "n2, backup: there is no folder"),
+        ({}, {"shipping": ShippingInfo(False, 0.0, "")}, 1, "no node that answers is making the backup"),
+        ({"epoch": EpochInfo(2, is_copy=True)}, {}, 0, "TEST COPY of cluster test"),
+    ],
+    ids=["well", "no payments", "a stalled backup", "another node ships", "nobody ships", "a copy"],
+)
+def test_the_exit_code_says_whether_payments_and_the_backup_work(leader, follower, code, said, monkeypatch) -> None:
+    found = status("n1", **leader), status("n2", **follower)
+    view = ClusterView([SeenNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found], found[0], None)
+    monkeypatch.setattr(Settings, "view", lambda *_, **__: view)
+
+    done = CliRunner().invoke(root, ["status", "--address", "127.0.0.1:1"])
+
+    assert (done.exit_code, said in " ".join(done.stdout.split())) == (code, True), done.output
 
 
 def test_nodes_of_one_founding_and_an_empty_one_are_one_ledger() -> None:

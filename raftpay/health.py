@@ -1,0 +1,27 @@
+"""Whether a cluster is healthy, judged from what its nodes report. Pure: `raftpay status` and the simulator call it."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from raftpay.operations import NodeStatus
+
+# The backup is usually a second old.
+BACKUP_BEHIND_S_MAX: Final = 30.0
+
+
+def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
+    """Why a restore would fail, or lack more than the last half minute; "" if it would not, or there is no backup.
+
+    nodes: all that answer, the leader included.
+    """
+    backups = {node.name: node.shipping for node in nodes if node.shipping is not None}
+    if not backups or not leader.epoch.is_open:
+        return ""
+    shipping = {name: info for name, info in backups.items() if info.is_shipping}
+    if not shipping:
+        return "no node that answers is making the backup. Every node needs the section [backup] in its cluster file"
+    name, best = min(shipping.items(), key=lambda item: item[1].behind_s)
+    if best.behind_s <= BACKUP_BEHIND_S_MAX:
+        return ""
+    why = best.problem or "the target is too slow, or does not answer"
+    return f"the backup has been stalled for {best.behind_s:,.0f} s. {name} reports: {why}"
