@@ -57,7 +57,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: raftpay
-          image: raftpay:0.1.0
+          image: raftpay:0.2.0
           args: [node, run, --name, $(RAFTPAY_NODE)]
           env:
             - name: RAFTPAY_NODE

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
         TransferRecord,
     )
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 # fmt: off
 __all__ = [
