@@ -31,7 +31,7 @@ from raftpay.raft.notes import Notes
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.snapshots import Snapshots
 from raftpay.raft.state_machine import Applying, SnapshotOptions, SnapshotParts
-from raftpay.raft.transport import Links, PeerEvents, PeerTransport
+from raftpay.raft.transport import Links, PeerEvents, PeerTransport, version_problem
 from raftpay.storage.background import SyncThread
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
@@ -302,8 +302,9 @@ class RaftNode:
     @property
     def waits_for(self) -> str:
         """What keeps this node from taking part, and what to do; "" if nothing does. Peers that refuse it know best."""
-        why = self._engine.foundation.waits_for
-        return (self._transport.refusal() or why) if why else self.notes.books.doubt
+        why, refusal = self._engine.foundation.waits_for, self._transport.refusal()
+        mismatch = version_problem(refusal)
+        return (mismatch or refusal or why) if why else (self.notes.books.doubt or mismatch)
 
     @property
     def founding_id(self) -> int:

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import logging
 import random
+import re
 import socket
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
@@ -36,6 +37,8 @@ HELLO_BYTES_MAX: Final = 4096
 UNKNOWN_CONNECTIONS_MAX: Final = 64
 # Names whose last refusal is remembered, so that a node that keeps calling is logged once.
 REFUSED_MAX: Final = 100
+# Every release refuses a peer of another version in these words, so they must not change.
+_OTHER_VERSION: Final = re.compile(r"(\S+) speaks version (\d+) of the peer protocol, the caller (\d+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +89,18 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
             f"(`raftpay member add {hello.sender}`), or it has been removed"
         )
     return ""
+
+
+def version_problem(reason: str) -> str:
+    """What to tell the operator if a peer's reason for refusing this node is its version; else ""."""
+    found = _OTHER_VERSION.fullmatch(reason)
+    if found is None:
+        return ""
+    peer, theirs, ours = found.groups()
+    return (
+        f"it cannot talk to {peer}, which runs {'an older' if int(theirs) < int(ours) else 'a newer'} release (peer "
+        f"protocol {theirs}, this node has {ours}). Stop the nodes of the older release, upgrade them, and start them"
+    )
 
 
 class _Connection(asyncio.Protocol):
@@ -350,8 +365,9 @@ class PeerTransport:
             self._dial()
 
     def refusal(self) -> str:
-        """Why a peer refuses this node, in the peer's words; "" if none does."""
-        return next((dialler.refusal for dialler, _ in self._diallers.values() if dialler.refusal), "")
+        """Why a peer refuses this node, in the peer's words; "" if none does. A wrong version comes first."""
+        reasons = [dialler.refusal for dialler, _ in self._diallers.values() if dialler.refusal]
+        return next(filter(version_problem, reasons), reasons[0] if reasons else "")
 
     def _dial(self) -> None:
         wanted = self._guests | self._peers
