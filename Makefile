@@ -12,7 +12,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill test check bench bench-history soak fuzz sanitize judge faults check-deploy museum format lock test-versions clean
+.PHONY: demo drill test check bench bench-history soak fuzz sanitize judge faults check-deploy museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -97,6 +97,10 @@ check-deploy: .venv
 # Stock PySyncObj, a defect at a time: run it when another version is to be pinned.
 museum: .venv
 	$(BIN)/python -m pytest tests/museum/exhibits.py
+
+# The generated pages of docs/reference. A test fails if they are out of date.
+reference: .venv
+	$(BIN)/python -m tests.reference
 
 format: .venv
 	$(BIN)/ruff format .

@@ -1,50 +1,240 @@
-"""The examples of the documentation, run as a reader would: each page in one program, against a cluster of processes.
+"""The documentation is true: its links resolve, its examples run, its commands exist, its reference is up to date.
 
-What a line prints stands behind it as a comment, and has to be what it prints.
+In a page, all `python` blocks run as one program, and a comment behind a `print` is what that line must print. A `py`
+block is a fragment, which only has to compile. Words in capitals and `…` are placeholders in a command line.
 """
 
+import ast
+import json
+import os
 import re
+import shlex
 import subprocess
 import sys
+import textwrap
+import tomllib
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+import click
 import pytest
 
-from raftpay import Client, OutcomeUnknown, Transfer
+from raftpay import Client, OutcomeUnknown, Transfer, config
+from raftpay.ledger.types import ACTS
 from raftpay.ops.local import LocalCluster
-from tests import protocol_page
+from raftpay_cli.command import ShortGroup
+from raftpay_cli.root import root
 from tests.payments.scripted_node import Fate, ScriptedNode
+from tests.reference.cli import ENVIRONMENT
+from tests.reference.pages import GENERATORS, generated
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-BLOCK: Final = re.compile(r"^```python\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+PAGES: Final = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
+SOURCES: Final = [
+    *(path for folder in ("raftpay", "cli", "bench") for path in (ROOT / folder).rglob("*.py")),
+    *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
+    ROOT / "cluster.example.toml",
+]
+BLOCK: Final = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 PRINTED: Final = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
+# `raftpay` as a command: first on its line, or after a prompt, sudo, a variable, `--`, `&&` and the like.
+CALL: Final = re.compile(
+    r"(?:^ *|[$;|&] |\$\(|-- |/bin/|sudo |-u \w+ |\bdo |=\S+ )raftpay ((?:[a-z]|--).*)", re.MULTILINE
+)
 
 
-def test_the_reference_of_the_protocol_is_that_of_the_table() -> None:
-    """Else run `python -m tests.protocol_page`."""
-    assert protocol_page.PAGE.read_text() == protocol_page.page()
+def name_of(page: Path) -> str:
+    return str(page.relative_to(ROOT))
+
+
+def blocks(page: Path, *languages: str) -> list[str]:
+    return [textwrap.dedent(text) for language, text in BLOCK.findall(page.read_text()) if language in languages]
+
+
+def prose(page: Path) -> str:
+    return BLOCK.sub("", page.read_text())
+
+
+def inline_code(page: Path) -> list[str]:
+    return [" ".join(code.replace("\\|", "|").split()) for code in re.findall(r"`([^`]+)`", prose(page))]
+
+
+def anchors(page: Path) -> set[str]:
+    """As GitHub makes them of the headings."""
+    headings = re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def resolves(link: str, folder: Path, here: Path) -> bool:
+    path, _, anchor = link.partition("#")
+    target = folder / path if path else here
+    return target.exists() and (not anchor or anchor in anchors(target))
+
+
+each_page: Final = pytest.mark.parametrize("page", PAGES, ids=name_of)
+
+
+@pytest.mark.parametrize("page", GENERATORS, ids=name_of)
+def test_a_generated_page_is_up_to_date(page: Path) -> None:
+    is_current = page.read_text() == generated(page)
+
+    assert is_current, "run `make reference`"
+
+
+def test_the_reference_names_every_variable_that_a_command_reads() -> None:
+    read = {name for path in SOURCES for name in re.findall(r'"(RAFTPAY_[A-Z_]+)"', path.read_text())}
+
+    # The drill of faults sets this one for its own nodes.
+    assert read - {"RAFTPAY_DRILL_CLOCKS"} == {name for name in ENVIRONMENT if name.startswith("RAFTPAY_")}
+
+
+@each_page
+def test_the_links_of_a_page_resolve(page: Path) -> None:
+    links = [link for link in re.findall(r"\]\(([^)\s]+)\)", prose(page)) if "://" not in link]
+
+    assert [link for link in links if not resolves(link, page.parent, page)] == []
+
+
+def test_every_page_that_the_source_names_exists() -> None:
+    named = {(link, path) for path in SOURCES for link in re.findall(r"docs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text())}
+
+    assert named
+    assert [(name_of(path), link) for link, path in named if not resolves(link, ROOT, path)] == []
+
+
+@each_page
+def test_the_files_modules_and_make_targets_that_a_page_names_exist(page: Path) -> None:
+    code = "\n".join([*inline_code(page), *blocks(page, "sh", "")])
+    targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    files = re.findall(r"^[\w/]+/\w+\.pyx?\b", code, re.MULTILINE)
+    modules = [name.replace(".", "/") for name in re.findall(r"python3? -m ((?:bench|tests)[\w.]*)", code)]
+
+    assert [name for name in re.findall(r"^make ([a-z-]+)", code, re.MULTILINE) if name not in targets] == []
+    assert [name for name in files if not (ROOT / name).exists() and not (ROOT / "raftpay" / name).exists()] == []
+    assert [name for name in modules if not (ROOT / f"{name}.py").exists() and not (ROOT / name).is_dir()] == []
+
+
+def words_of(line: str) -> Iterator[str]:
+    """The arguments of the first command on a line, without the brackets around optional ones."""
+    lexer = shlex.shlex(line, posix=True, punctuation_chars=True)
+    lexer.whitespace_split = True
+    for word in lexer:
+        if word and set(word) <= set(lexer.punctuation_chars):
+            return
+        yield word.strip("[]")
+
+
+def check_call(line: str, *, is_whole: bool) -> None:
+    """Raises UsageError unless the command line parses. is_whole: nothing that is required may be left out."""
+    words = [word for word in words_of(re.sub(r"(?<=\w)\|\w[\w|]*| 2(?=>)", "", line)) if word != "--help"]
+    is_whole = is_whole and not {"…", "..."} & set(words) and "--help" not in line
+    context = click.Context(root)
+    while True:
+        command = context.command
+        if isinstance(command, ShortGroup) and words and words[0] not in command.commands:
+            words.insert(0, command.usual)
+        try:
+            given, words, _ = command.make_parser(context).parse_args(words)
+        except click.BadOptionUsage as error:
+            # A sentence may name an option without its value.
+            if is_whole or error.option_name != line.split()[-1]:
+                raise
+            return
+        if not isinstance(command, click.Group) or not words or not words[0].islower():
+            break
+        _, inner, words = command.resolve_command(context, words)
+        context = click.Context(inner, parent=context)
+    if set(words) - {"…", "..."} and not isinstance(command, click.Group):
+        raise click.UsageError(f"unexpected arguments {words}")
+    for parameter in command.params:
+        value = given.get(parameter.name)
+        if is_whole and parameter.required and not (isinstance(value, str | list | tuple) and value):
+            raise click.MissingParameter(param=parameter)
+        if isinstance(parameter.type, click.Choice) and isinstance(value, str) and re.fullmatch(r"[a-z\d]+", value):
+            parameter.type.convert(value, parameter, context)
+
+
+@each_page
+def test_the_command_lines_of_a_page_parse(page: Path) -> None:
+    in_blocks = CALL.findall("\n".join(blocks(page, "sh", "bash", "console", "")).replace("\\\n", " "))
+    inline = CALL.findall("\n".join(code for code in inline_code(page) if code != ACTS))
+    wrong = []
+
+    for line in [*in_blocks, *inline]:
+        try:
+            check_call(line, is_whole=line in in_blocks)
+        except click.UsageError as error:
+            wrong.append(f"raftpay {line}: {error.format_message()}")
+
+    assert wrong == []
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", "docs/guides/ledger.md", "docs/guides/client.md", "docs/reference/protocol.md"]
+    "line", ["stauts", "account lst", "status --wach", "status n1", "up --nodes 4", "node run", "transfer a b --id"]
 )
-def test_the_examples_of_a_page_print_what_they_say(page: str, cluster: LocalCluster, tmp_path: Path) -> None:
-    program = "\n".join(BLOCK.findall((ROOT / page).read_text()))
-    expected = PRINTED.findall(program)
+def test_a_wrong_command_line_would_be_noticed(line: str) -> None:
+    with pytest.raises(click.UsageError):
+        check_call(line, is_whole=True)
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "toml")], ids=name_of)
+def test_the_toml_of_a_page_is_part_of_a_valid_cluster_file(page: Path) -> None:
+    for block in blocks(page, "toml"):
+        shown = tomllib.loads(block)
+        nodes = shown.pop("nodes", {})
+        zone = shown.get("cluster", {}).get("leader_zone", "here")
+        nodes |= {f"other-{number}": {"zone": zone} for number in range(len(nodes), 3)}
+        tables = {"tls": {}, **shown, "cluster": {"id": "pay", **shown.get("cluster", {})}}
+        for name, node in nodes.items():
+            tables[f"nodes.{name}"] = {"peer": f"{name}:7101", "client": f"{name}:7201", "data": name, **node}
+        text = "".join(
+            f"[{name}]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in table.items())
+            for name, table in tables.items()
+        )
+
+        assert config.parse(text, page).nodes.keys() == nodes.keys()
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "py")], ids=name_of)
+def test_the_fragments_of_a_page_compile(page: Path) -> None:
+    for block in blocks(page, "py"):
+        assert compile(block, name_of(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "python")], ids=name_of)
+def test_the_examples_of_a_page_print_what_they_say(page: Path, cluster: LocalCluster, tmp_path: Path) -> None:
+    program = "\n".join(blocks(page, "python"))
     # Where `raftpay up` would have made it.
     (tmp_path / "raftpay-data").symlink_to(cluster.directory)
 
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, cwd=tmp_path)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, cwd=tmp_path)
 
-    assert expected
-    assert (done.stdout.splitlines(), done.stderr) == (expected, "")
+    assert (done.stdout.splitlines(), done.stderr) == (PRINTED.findall(program), "")
 
 
-def test_the_loop_that_pays_an_order_ends_if_the_books_are_restored_meanwhile() -> None:
-    (example,) = (
-        block for block in BLOCK.findall((ROOT / "docs/guides/client.md").read_text()) if "def pay_order" in block
-    )
+@pytest.mark.parametrize("page", [ROOT / "README.md", ROOT / "docs/start.md"], ids=name_of)
+def test_the_shell_commands_of_a_first_hour_run(page: Path, tmp_path: Path) -> None:
+    """A comment says if a command exits with another code than 0, and in quotes what it prints."""
+    lines = [line for block in blocks(page, "sh") for line in block.splitlines() if line.startswith("raftpay ")]
+    environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+
+    def run(line: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(line, shell=True, capture_output=True, text=True, cwd=tmp_path, env=environment)
+
+    assert lines
+    try:
+        for line in lines:
+            done, comment = run(line), line.partition("  # ")[2]
+            said = f"{line}\n{done.stdout}{done.stderr}"
+            assert [done.returncode] == ([int(code) for code in re.findall(r"exits with (\d)", comment)] or [0]), said
+            assert all(text in done.stdout + done.stderr for text in re.findall(r'"([^"]+)"', comment)), said
+    finally:
+        run("raftpay down")
+
+
+def test_the_loop_that_pays_an_order_ends_if_the_ledger_is_restored_meanwhile() -> None:
+    (example,) = (block for block in blocks(ROOT / "docs/guides/client.md", "python") if "def pay_order" in block)
     fates = {1: Fate.DROP_AFTER, 2: Fate.RESTORED, 3: Fate.RESTORED}
     with ScriptedNode(lambda number: fates.get(number, Fate.ANSWER)) as node, Client([node.address]) as client:
         names: dict[str, Any] = {"client": client, "Transfer": Transfer}  # Any: what a program defines

@@ -1,21 +1,28 @@
-"""The reference in docs/reference/protocol.md. `python -m tests.protocol_page` writes it."""
+"""docs/reference/protocol.md: operations, types, flags and result numbers, from the table of operations."""
 
 from collections.abc import Iterator
 from enum import Enum
-from pathlib import Path
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
 import msgspec
 from msgspec import NODEFAULT, Struct
 
-from raftpay.ledger import TIME_MAX, AccessResult, CreateAccountResult, CreateTransferResult, OperatorResult
+from raftpay.ledger import (
+    TIME_MAX,
+    AccessResult,
+    AccountFlag,
+    CreateAccountResult,
+    CreateTransferResult,
+    CurrencyTotals,
+    OperatorResult,
+    TransferFlag,
+)
 from raftpay.operations import OPERATIONS, Kind, Operation, Read
-
-PAGE: Final = Path(__file__).resolve().parent.parent / "docs" / "reference" / "protocol.md"
-MARK: Final = "from raftpay/operations.py. -->\n"
+from tests.reference.markdown import members, table
 
 WORDS: Final = {str: "text", bytes: "bin", int: "integer", float: "float", bool: "bool", NoneType: "null"}
+SUMS: Final = {name for name, sent in CurrencyTotals("", 0, 0, 0, 0, 0).in_decimal().items() if sent == "0"}
 
 
 class Reference:
@@ -57,7 +64,8 @@ class Reference:
             # A node leaves nothing out: only what it is sent has defaults.
             has_default = struct.__struct_config__.forbid_unknown_fields or struct.__struct_config__.array_like
             default = "" if field.default is NODEFAULT or not has_default else f" = {_text(field.default)}"
-            found.append(f"`{field.name}`: {self.word(field.type)}{default}")
+            word = "decimal text" if struct is CurrencyTotals and field.name in SUMS else self.word(field.type)
+            found.append(f"`{field.name}`: {word}{default}")
         return ", ".join(found)
 
 
@@ -71,38 +79,40 @@ def _consistency(operation: Operation[Any, Any]) -> str:
     return "as `read` says" if operation.is_about_books else "that node's view"
 
 
-def reference() -> Iterator[str]:
+def blocks() -> Iterator[str]:
     words = Reference()
-    yield "| operation | parameters | result | seen | role |\n| --- | --- | --- | --- | --- |"
-    for name, row in OPERATIONS.items():
-        asked, reply = words.fields(row.request), words.word(row.reply)
-        yield f"| `{name}`<br>{row.sentence} | {asked} | {reply} | {_consistency(row)} | {row.role.value} |"
-    yield "\n### Types\n\nAccount and Transfer are arrays of these fields, in order; all others are maps.\n"
-    yield "| type | fields |\n| --- | --- |"
-    done = 0
-    while done < len(words.structs):
-        name, struct = list(words.structs.items())[done]
-        yield f"| {name} | {words.fields(struct)} |"
-        done += 1
-
-
-def results() -> Iterator[str]:
-    """Each set by its numbers, which are those of the wire."""
-    yield "\n### Results\n\n| of | |\n| --- | --- |"
-    for of, kind in {
+    yield "## Operations"
+    yield table(
+        ["operation", "parameters", "result", "consistency", "role"],
+        [
+            (
+                f"`{name}`<br>{row.sentence}",
+                words.fields(row.request),
+                words.word(row.reply),
+                _consistency(row),
+                row.role.value,
+            )
+            for name, row in OPERATIONS.items()
+        ],
+    )
+    rows: list[tuple[str, str]] = []
+    # Describing a type may name further ones.
+    while len(rows) < len(words.structs):
+        name, struct = list(words.structs.items())[len(rows)]
+        rows.append((name, words.fields(struct)))
+    yield "## Types"
+    yield "Account and Transfer are arrays of these fields, in order; all other types are maps."
+    yield table(["type", "fields"], rows)
+    yield from ("## Account flags", members(AccountFlag), "## Transfer flags", members(TransferFlag))
+    yield "## Result numbers"
+    yield "[Results and flags](results.md) has the class of each, and what to do about it."
+    kinds = {
         "`create_accounts`": CreateAccountResult,
         "`create_transfers`": CreateTransferResult,
         "`operate`": OperatorResult,
         "`add_access`, `remove_access`": AccessResult,
-    }.items():
-        yield f"| {of} | {', '.join(f'{int(result)} `{result.wire_name}`' for result in kind)} |"
-
-
-def page() -> str:
-    """The page as it should be."""
-    written, mark, _ = PAGE.read_text().partition(MARK)
-    return written + mark + "\n" + "\n".join([*reference(), *results()]) + "\n"
-
-
-if __name__ == "__main__":
-    PAGE.write_text(page())
+    }
+    yield table(
+        ["operation", "results"],
+        [(of, ", ".join(f"{int(result)} `{result.wire_name}`" for result in kind)) for of, kind in kinds.items()],
+    )

@@ -1,0 +1,6 @@
+"""`make reference`: rewrite the generated pages of docs/reference."""
+
+from tests.reference.pages import GENERATORS, generated
+
+for page in GENERATORS:
+    page.write_text(generated(page))

@@ -1,0 +1,49 @@
+"""Markdown from tables of values and from docstrings."""
+
+import ast
+import inspect
+import re
+from collections.abc import Iterable, Sequence
+from enum import Enum
+from itertools import pairwise
+from typing import Final
+
+# "name: …" or "name, other: …" at the start of a line or sentence describes arguments or fields.
+_DESCRIBED: Final = re.compile(r"(?:^|(?<=\. ))([a-z_]+(?:, [a-z_]+)*): ", re.MULTILINE)
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+    lines = [head, ["---"] * len(head), *rows]
+    return "\n".join("| " + " | ".join(one_line(str(cell)).replace("|", "\\|") for cell in row) + " |" for row in lines)
+
+
+def one_line(text: str) -> str:
+    return " ".join(text.split())
+
+
+def prose(docstring: str | None, *, has_fields: bool = True) -> str:
+    """Paragraphs are joined into lines, described names become a list, and what click does not rewrap becomes code."""
+    blocks = []
+    for paragraph in inspect.cleandoc(docstring or "").split("\n\n"):
+        if paragraph.lstrip().startswith("\b") or paragraph.startswith("  "):
+            blocks.append("```text\n" + paragraph.lstrip("\b").strip("\n") + "\n```")
+            continue
+        text, *described = _DESCRIBED.split(paragraph) if has_fields else [paragraph]
+        items = [f"- `{names}`: {one_line(what)}" for names, what in zip(described[::2], described[1::2], strict=True)]
+        blocks += [one_line(text), "\n".join(items)]
+    return "\n\n".join(filter(None, blocks))
+
+
+def meanings(kind: type[Enum]) -> dict[str, str]:
+    """The string below each member of an enum, by the member's name."""
+    body = ast.parse(inspect.getsource(kind)).body[0].body
+    return {
+        member.targets[0].id: below.value.value
+        for member, below in pairwise(body)
+        if isinstance(member, ast.Assign) and isinstance(below, ast.Expr)
+    }
+
+
+def members(kind: type[Enum]) -> str:
+    said = meanings(kind)
+    return table(["name", "value", "meaning"], [(f"`{item.name}`", item.value, said[item.name]) for item in kind])

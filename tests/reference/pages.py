@@ -1,0 +1,23 @@
+"""The generated pages of docs/reference. Each has a written introduction; everything below MARK comes from the code."""
+
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Final
+
+from tests.reference import cli, protocol, python, results
+
+FOLDER: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
+MARK: Final = "*The rest of this page is generated from the code by `make reference`.*\n"
+GENERATORS: Final[dict[Path, Callable[[], Iterable[str]]]] = {
+    FOLDER / "cli.md": cli.blocks,
+    FOLDER / "protocol.md": protocol.blocks,
+    FOLDER / "python.md": python.blocks,
+    FOLDER / "results.md": results.blocks,
+}
+
+
+def generated(page: Path) -> str:
+    """The page as it should be."""
+    introduction, mark, _ = page.read_text().partition(MARK)
+    assert mark, f"{page} lacks the line {MARK}"
+    return introduction + mark + "\n" + "\n\n".join(filter(None, GENERATORS[page]())) + "\n"

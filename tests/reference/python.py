@@ -1,0 +1,99 @@
+"""docs/reference/python.md: the public names, from their signatures and docstrings.
+
+Signatures are read from the source, because `inspect.signature` prints them differently in each version of Python.
+"""
+
+import ast
+import inspect
+import textwrap
+from collections.abc import Iterator
+from enum import Enum
+from typing import Any
+
+import raftpay
+from raftpay import config
+from raftpay.client.async_client import Aim, How
+from raftpay.ledger import TIME_MAX
+from raftpay.ledger.results import Result
+from tests.reference.markdown import members, one_line, prose
+
+
+def blocks() -> Iterator[str]:
+    public = [getattr(raftpay, name) for name in raftpay.__all__ if not name.startswith("_")]
+    clients = [raftpay.Client, raftpay.AsyncClient]
+    functions = [item for item in public if inspect.isfunction(item)]
+    errors = [item for item in public if inspect.isclass(item) and issubclass(item, Exception)]
+    types = [item for item in public if item not in (*clients, *functions, *errors)]
+
+    yield "## Clients"
+    yield from _class(raftpay.AsyncClient)
+    yield from _class(raftpay.Client, omitted=frozenset(dir(raftpay.AsyncClient)))
+    yield "It has the methods of `AsyncClient`, without `await`."
+    for options in (Aim, How):
+        yield from _class(options)
+    yield "## Functions"
+    for name, function in [*((item.__name__, item) for item in functions), ("config.load", config.load)]:
+        yield from (f"### {name}", _code(_signature(function, name)), prose(function.__doc__))
+    for title, classes in {"Types": types, "Exceptions": errors}.items():
+        yield f"## {title}"
+        for kind in classes:
+            yield from _class(kind)
+
+
+def _class(kind: type, omitted: frozenset[str] = frozenset()) -> Iterator[str]:
+    yield f"### {kind.__name__}"
+    if issubclass(kind, Exception):
+        yield f"Subclass of `{kind.__base__.__name__}`."
+    elif "__init__" in vars(kind) and not issubclass(kind, Enum) and not _fields(kind):
+        yield _code(_signature(kind.__init__, kind.__name__))
+    elif fields := _fields(kind):
+        yield _code("\n".join(fields))
+    yield prose(kind.__doc__)
+    if issubclass(kind, Result):
+        yield "[Each member](results.md) has `wire_name`, `is_ok`, `result_class`, `iso_reason` and `sentence`."
+    elif issubclass(kind, Enum):
+        yield members(kind)
+    else:
+        yield from _methods(kind, omitted)
+
+
+def _methods(kind: type, omitted: frozenset[str]) -> Iterator[str]:
+    ours = [base for base in reversed(kind.__mro__) if base.__module__.startswith("raftpay")]
+    for name, member in {name: member for base in ours for name, member in vars(base).items()}.items():
+        if name.startswith("_") or name in omitted:
+            continue
+        if isinstance(member, property):
+            returns = _definition(member.fget).returns
+            yield f"**`{name}`**: `{ast.unparse(returns)}`. {one_line(member.__doc__ or '')}".strip()
+        elif inspect.isfunction(function := getattr(member, "__func__", member)):
+            yield from (f"#### {kind.__name__}.{name}", _code(_signature(function, name)), prose(function.__doc__))
+
+
+def _fields(kind: type) -> list[str]:
+    found = [node for node in _definition(kind).body if isinstance(node, ast.AnnAssign)]
+    return [_with_values(node, kind) for node in found if not node.target.id.startswith("_")]
+
+
+def _signature(function: Any, name: str) -> str:
+    definition = _definition(function)
+    arguments = _with_values(definition.args, function).removeprefix("self").removeprefix("cls").removeprefix(", ")
+    arguments = arguments.replace("=", " = ")
+    returns = "" if definition.name == "__init__" else f" -> {ast.unparse(definition.returns)}"
+    return f"{'async ' if isinstance(definition, ast.AsyncFunctionDef) else ''}{name}({arguments}){returns}"
+
+
+def _with_values(node: ast.AST, owner: Any) -> str:
+    """The source of the node, with the values of numeric constants instead of their names."""
+    constants = vars(inspect.getmodule(owner))
+    for name in (inner for inner in ast.walk(node) if isinstance(inner, ast.Name)):
+        if type(value := constants.get(name.id)) in (int, float):
+            name.id = "2**63 - 1" if value == TIME_MAX else repr(value)
+    return ast.unparse(node)
+
+
+def _definition(item: Any) -> Any:
+    return ast.parse(textwrap.dedent(inspect.getsource(item))).body[0]
+
+
+def _code(text: str) -> str:
+    return f"```text\n{text}\n```"
