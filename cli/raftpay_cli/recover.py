@@ -1,18 +1,22 @@
 """`raftpay recover …`: goes on with the disks that are left when the majority is lost."""
 
+import shlex
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
 import click
 import msgspec
+from msgspec.structs import replace
 from rich.table import Table
 
-from raftpay.errors import ConfigError
+from raftpay.config import ClusterConfig
+from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger.window import WindowSizes
-from raftpay.recovery.planning import Plan, carry_out, make_plan, read_plan
+from raftpay.recovery.planning import BackupCheck, Plan, Reach, carry_out, check_backup, make_plan, obstacles, read_plan
 from raftpay_cli.amounts import show
+from raftpay_cli.backup import identity_option
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, facts, moment, say, table, word
@@ -26,11 +30,20 @@ _SHOWN: Final = 20
 
 @click.group(cls=Group)
 def recover() -> None:
-    """Begin a new cluster with the disks that are left of one that has lost its majority.
+    """Recover from quorum loss with the surviving disks.
 
-    As long as a majority of the disks exists, start their nodes instead. If there is a backup that reaches further than
-    these disks, use `raftpay restore`.
+    While a majority of the disks exists, start their nodes instead. Both steps compare the disks with the backup: if it
+    reaches further, use `raftpay restore`.
     """
+
+
+def _backup_options(function: Callable[..., int]) -> Callable[..., int]:
+    return click.option(
+        "--from",
+        "url",
+        metavar="URL",
+        help="The backup target of the old cluster, to compare the disks with, besides that of the cluster.toml.",
+    )(identity_option(function))
 
 
 @recover.command()
@@ -49,13 +62,15 @@ def recover() -> None:
     metavar="FILE",
     help="Where to write the plan.",
 )
+@_backup_options
 @pass_settings
-def plan(settings: Settings, directories: tuple[Path, ...], out: Path) -> int:
-    """Read the data directories that are left; say which is best, and which transfers are in doubt.
+def plan(settings: Settings, directories: tuple[Path, ...], out: Path, url: str | None, identity: Path | None) -> int:
+    """Find the best surviving disk, and list the in-doubt transfers.
 
-    Give all directories that you have, or copies of them. Nothing in them is changed.
+    Give all data directories that are left, or copies of them. Nothing in them is changed.
     """
     made = make_plan(directories, _SIZES)
+    made = replace(made, backups=_checks(made, [url, _configured(settings)], identity))
     try:
         with out.open("xb") as file:
             file.write(msgspec.json.format(msgspec.json.encode(made)))
@@ -63,28 +78,110 @@ def plan(settings: Settings, directories: tuple[Path, ...], out: Path) -> int:
         raise ConfigError(f"{out} cannot be written: {error.strerror}. Name another file with --out") from error
     settings.settle(f"The plan is written to {out}.")
     emit(msgspec.to_builtins(made), is_json=settings.is_json, table=lambda: _tables(made))
-    say(_meaning(made))
-    say(f"If you accept that: raftpay recover apply {out} --config cluster.toml, with the nodes of the new cluster.")
+    for line in _next_steps(made, out):
+        say(line)
     return ExitCode.OK
 
 
 @recover.command()
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True), metavar="PLAN")
+@_backup_options
+@click.option(
+    "--ignore-backup", is_flag=True, help="Go on although the backup reaches further than the disks, or cannot be read."
+)
 @pass_settings
-def apply(settings: Settings, file: Path) -> int:
+def apply(settings: Settings, file: Path, url: str | None, identity: Path | None, ignore_backup: bool) -> int:
     """Carry out a plan: fill the empty data directories of all nodes in the cluster.toml.
 
-    They get the books of the best disk, and are closed until `raftpay open`. Refused while any node of the old cluster
-    answers, or if its disks are not as the plan has seen them.
+    They get the ledger of the best disk, read-only until `raftpay open`. Refused while any node of the old cluster
+    answers, if its disks have changed since the plan, or if the backup may have payments that they lack.
     """
     planned, config = read_plan(file), settings.cluster()
     old = {f"{name} of the old cluster": member.client for name, member in planned.found.members.items()}
     check_none_runs(old | {node.name: node.client for node in config.nodes.values()})
+    # The old cluster may have backed up more since the plan was made.
+    checks = _checks(planned, [url, *(one.target for one in planned.backups), _configured(settings)], identity)
+    for check in obstacles(checks):
+        if check.reach is Reach.REPLACED or not ignore_backup:
+            raise Rejected(f"nothing was written. {_about(check, planned)}")
     books = carry_out(planned, config, time.time_ns(), sizes=_SIZES)
-    settings.settle(f"The books after entry {books.index:,} are in the new directories.")
+    settings.settle(f"The ledger as of log entry {books.index:,} is in the new directories.")
     emit(msgspec.to_builtins(books), is_json=settings.is_json, table=lambda: [facts(described(books))])
+    for line in _after(checks, config):
+        say(line)
     say(advice(books, is_restored=True))
     return ExitCode.OK
+
+
+def _configured(settings: Settings) -> str | None:
+    """The backup target of the cluster file. A plan needs no such file."""
+    try:
+        backup = settings.cluster().backup
+    except ConfigError:
+        return None
+    return None if backup is None else backup.target
+
+
+def _checks(made: Plan, targets: Sequence[str | None], identity: Path | None) -> list[BackupCheck]:
+    return [check_backup(made.found, target, identity) for target in dict.fromkeys(targets) if target]
+
+
+def _about(check: BackupCheck, made: Plan) -> str:
+    """What was found at a target, and what to do."""
+    restore = shlex.join(["raftpay", "restore", "--from", check.target])
+    match check.reach:
+        case Reach.FURTHER:
+            return (
+                f"The backup at {check.target} may have payments that these disks lack: {check.found}. Restore it "
+                f"instead: `{restore}`, with --identity if it is encrypted. Only if that fails, apply the plan with "
+                "--ignore-backup."
+            )
+        case Reach.REPLACED:
+            return (
+                f"The backup at {check.target} says that {check.found}. Recovering these disks would make a second "
+                "ledger. Use that cluster, or restore its backup. `raftpay reconcile --old "
+                f"{shlex.quote(made.found.best.path)}` lists what it lacks."
+            )
+        case Reach.UNKNOWN:
+            return (
+                f"The backup at {check.target} may have payments that these disks lack, and cannot be compared with "
+                f"them: {check.found}. Put that right and try again. If the backup is lost for good, apply the plan "
+                "with --ignore-backup."
+            )
+    return (
+        f"The backup target {check.target} has no backup of this cluster. Mount it, or name the old one with --from. "
+        "If there is no backup, apply the plan with --ignore-backup."
+    )
+
+
+def _next_steps(made: Plan, out: Path) -> Iterator[str]:
+    if found := obstacles(made.backups):
+        yield from (_about(check, made) for check in found)
+        return
+    for check in made.backups:
+        yield f"The backup target {check.target} adds nothing to these disks: {check.found}."
+    if not made.backups:
+        yield "No backup was compared with these disks. If the cluster had one, plan again with --from URL."
+    yield _meaning(made)
+    yield (
+        "If you accept that, make sure that every old node is stopped for good, then run "
+        f"`raftpay recover apply {shlex.quote(str(out))} --config cluster.toml` with the file of the new cluster."
+    )
+
+
+def _after(checks: Sequence[BackupCheck], config: ClusterConfig) -> Iterator[str]:
+    own = None if config.backup is None else config.backup.target
+    if not checks:
+        yield "No backup was compared with the old disks. If there is one, it may have more payments."
+    for check in obstacles(checks):
+        if check.reach is not Reach.ABSENT:
+            command = shlex.join(["raftpay", "reconcile", "--old", check.target, "--no-mistake", "--csv", "lost.csv"])
+            yield f"The backup at {check.target} was ignored. Once the nodes run, `{command}` lists what only it has."
+    if not any(check.target == own and check.reach is not Reach.ABSENT for check in checks):
+        yield (
+            f"{config.path} does not name a backup target of the old cluster, so `raftpay open` cannot fence it. Never "
+            "start the old nodes again, and never restore their backup: that would make a second ledger."
+        )
 
 
 def _tables(made: Plan) -> Iterator[Table | str]:
@@ -106,14 +203,20 @@ def _tables(made: Plan) -> Iterator[Table | str]:
 
 def _meaning(made: Plan) -> str:
     """What the plan means for those who hold an answer of the old cluster."""
-    lost = (
-        f"Everything acknowledged up to {moment(made.complete_until)} is in these books. What was acknowledged later "
-        "and is not in them was only on the lost disks: its senders must send it again, under the same ids."
-    )
+    if made.complete_until:
+        lost = (
+            f"The recovered ledger will have every payment acknowledged up to {moment(made.complete_until)}. Later "
+            "ones may be missing: their senders must send them again, under the same ids."
+        )
+    else:
+        lost = (
+            "These disks have no payment that is known to be committed. Any payment that was acknowledged may be "
+            "missing: its sender must send it again, under the same id."
+        )
     if not made.doubtful:
         return lost
     return (
-        f"{lost}\nThe transfers in doubt will be in the new books. Nobody can tell whether they were committed. "
-        "Whoever was told that one of them did not happen may have paid in another way. Ask, and reverse it if so: "
+        f"{lost}\nThe in-doubt transfers will be in the recovered ledger, though they may never have been committed. "
+        "A sender who was told that one failed may have paid in another way. Ask, and if so, reverse it: "
         "`raftpay transfer --reverse ID`."
     )

@@ -3,23 +3,48 @@
 Raft can no longer tell which of the last payments were committed, so a person decides, in two steps. A plan says what
 is left, which disk is best, and which transfers are in doubt. Carrying it out makes the books of that disk the
 beginning of a new epoch, in other directories: the old ones are never changed. If they are not as the plan has seen
-them, nothing happens.
+them, nothing happens. Both steps compare the disks with the backup, which may have payments that they lack.
 """
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from enum import StrEnum
 from pathlib import Path
 
 import msgspec
 from msgspec import Struct
 
 from raftpay.config import ClusterConfig
-from raftpay.errors import ConfigError, Rejected
+from raftpay.errors import ConfigError, Rejected, StorageError
 from raftpay.ledger import TransferRecord
 from raftpay.ledger.window import WindowSizes
+from raftpay.recovery.backups import Backups, History, open_backups
 from raftpay.recovery.rebuilding import Rebuilt
 from raftpay.recovery.restoring import Restored, begin_with
-from raftpay.recovery.survivors import Survey, survey, surviving_books, transfers_after
+from raftpay.recovery.survivors import Survey, has_entry, survey, surviving_books, transfers_after
+
+
+class Reach(StrEnum):
+    """How far a backup reaches, compared with the disks."""
+
+    COVERED = "covered"
+    """The disks have everything that it has."""
+    ABSENT = "absent"
+    """The target has no backup of this cluster."""
+    FURTHER = "further"
+    """It has log entries that the disks lack."""
+    REPLACED = "replaced"
+    """It says that another cluster has taken over."""
+    UNKNOWN = "unknown"
+    """It could not be compared."""
+
+
+class BackupCheck(Struct, frozen=True):
+    """target: the URL. found: what was seen there, as a clause."""
+
+    target: str
+    reach: Reach
+    found: str
 
 
 class Plan(Struct, frozen=True, kw_only=True):
@@ -27,12 +52,14 @@ class Plan(Struct, frozen=True, kw_only=True):
 
     complete_until: ledger time; nothing that was acknowledged up to then is missing there.
     doubtful: all later transfers in those books, which may or may not have been committed.
+    backups: the targets that the disks were compared with.
     """
 
     found: Survey
     digest: str
     complete_until: int
     doubtful: list[TransferRecord]
+    backups: list[BackupCheck] = []
 
 
 def make_plan(paths: Sequence[Path], sizes: WindowSizes) -> Plan:
@@ -41,8 +68,8 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes) -> Plan:
     if found.has_majority:
         names = ", ".join(survivor.node for survivor in found.survivors)
         raise Rejected(
-            f"these are the disks of {names}, a majority of the voters, so nothing is lost. Start these nodes with "
-            "them, and the others with empty ones, which are then filled"
+            f"these are the disks of {names}, a majority of the voters, so nothing is lost. Unless another "
+            "cluster has replaced this one, start these nodes with their disks and the others with empty ones"
         )
     with surviving_books(found, sizes) as books:
         return Plan(
@@ -51,6 +78,49 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes) -> Plan:
             complete_until=books.complete_until,
             doubtful=transfers_after(books.replica.ledger, books.complete_until),
         )
+
+
+def check_backup(found: Survey, target: str, identity: Path | None) -> BackupCheck:
+    """Compare the disks with the backup at that URL. Only a close call needs the identity of an encrypted one."""
+    try:
+        backups = open_backups(target, identity)
+        try:
+            history = backups.history(found.cluster_id, found.founding_id)
+        except Rejected:
+            return BackupCheck(target, Reach.ABSENT, "it has no backup of this cluster")
+        return BackupCheck(target, *_reach(found, backups, history))
+    except (ConfigError, StorageError, Rejected) as error:
+        return BackupCheck(target, Reach.UNKNOWN, str(error).rstrip("."))
+
+
+def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
+    """The targets that may have payments which the disks lack.
+
+    An empty one may be a volume that is not mounted. It passes for a new target only if the backup is elsewhere.
+    """
+    is_found = any(check.reach not in (Reach.ABSENT, Reach.UNKNOWN) for check in checks)
+    harmless = (Reach.COVERED, Reach.ABSENT) if is_found else (Reach.COVERED,)
+    return [check for check in checks if check.reach not in harmless]
+
+
+def _reach(found: Survey, backups: Backups, history: History) -> tuple[Reach, str]:
+    end, best = history.end, found.best
+    if history.heir:
+        return Reach.REPLACED, f"another cluster, {history.heir:x}, has taken over from this one"
+    if end > best.last_index:
+        return Reach.FURTHER, f"it reaches log entry {end:,}, the disks only {best.last_index:,}"
+    if history.cut_off:
+        return Reach.UNKNOWN, history.cut_off
+    # A deposed leader's log may be longer than the backup, and end with entries that were never committed.
+    if end > found.committed_index and not has_entry(best, end, _last_term(backups, history)):
+        return Reach.FURTHER, f"it has a committed log entry {end:,}, where the disks have one that never was"
+    return Reach.COVERED, f"it ends with log entry {end:,}, which the disks have"
+
+
+def _last_term(backups: Backups, history: History) -> int:
+    recipe = history.recipe(history.end)
+    terms = (entry.term for entry in backups.entries(recipe))
+    return max(terms, default=0 if recipe.snapshot is None else recipe.snapshot.term)
 
 
 def read_plan(path: Path) -> Plan:

@@ -80,7 +80,9 @@ def survey(paths: Sequence[Path]) -> Survey:
             of = "; ".join(
                 f"{path}: {read_identity(path)[0]}, founding {log.founding_id:x}" for path, log in logs.items()
             )
-            raise Rejected(f"these directories are not from one cluster: {of}. Name those of one founding only")
+            raise Rejected(
+                f"these directories are not from one cluster: {of}. Name the directories of one cluster only"
+            )
         best, committed_index = best_log(list(logs.values()))
         survivors = {log: _describe(path, log) for path, log in logs.items()}
         ((cluster_id, founding_id),) = found
@@ -104,10 +106,16 @@ def best_log(logs: Sequence[RaftLog]) -> tuple[RaftLog, int]:
     return max(able, key=lambda log: (log.journal.last_term, log.journal.last_index)), committed[0]
 
 
+def has_entry(survivor: Survivor, index: int, term: int) -> bool:
+    """Whether its log has that entry. Raises like `survey`."""
+    with ExitStack() as opened:
+        return holds_entry(_open_log(Path(survivor.path), opened).journal, index, term)
+
+
 def _open_log(path: Path, opened: ExitStack) -> RaftLog:
     cluster_id, node = read_identity(path)
     if not opened.enter_context(held_unused(path)):
-        raise DataDirectoryError(f"{path} is in use. Stop {node} first: its books may still change")
+        raise DataDirectoryError(f"{path} is in use. Stop {node} first: its ledger may still change")
     disk = OverlayDisk(path)
     try:
         check_trusted(disk)

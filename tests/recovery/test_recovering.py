@@ -13,12 +13,17 @@ from raftpay.client import Client
 from raftpay.config import parse, render_local
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.ledger import CreateTransferResult, Transfer
+from raftpay.ledger.window import WindowSizes
 from raftpay.ops.drills.payers import Payers
 from raftpay.ops.local import LocalCluster
 from raftpay.ops.ports import free_pairs
 from raftpay.raft.entries import NO_OP
+from raftpay.recovery.backups import open_backups
+from raftpay.recovery.heirs import Succession
+from raftpay.recovery.keys import make_key_files
 from raftpay.recovery.planning import carry_out, make_plan
-from raftpay.recovery.survivors import survey
+from raftpay.recovery.survivors import survey, surviving_books
+from raftpay.recovery.taking import AppliedBooks, take
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.hard_state import HardStateFile
@@ -173,3 +178,85 @@ def test_directories_that_do_not_belong_together_and_those_in_use_are_refused(tm
     held.close()
     with pytest.raises(Rejected, match="not from one cluster"):
         survey([one, other])
+
+
+def backed_up(tmp_path: Path, *, lacking: int = 0, then: int = 0, is_encrypted: bool = False) -> list[str]:
+    """A backup, and a surviving disk of its cluster. Returns the options that name the new cluster file.
+
+    lacking: how many of the backup's last entries the disk lacks. then: how many uncommitted ones it has instead.
+    """
+    (tmp_path / "backup").mkdir()
+    url, key = (tmp_path / "backup").as_uri(), None
+    if is_encrypted:
+        make_key_files(CLUSTER, key := tmp_path / "backup.key", tmp_path / "backup.identity")
+    left = node(tmp_path / "left", sizes=WindowSizes())
+    lost = shutil.copytree(left, tmp_path / "lost")
+    for path, term, count in ((lost, 3, lacking), (left, 2, then)):
+        journal = Journal.open(RealDisk(path), OPTIONS)
+        for index in range(LAST + 1, LAST + 1 + count):
+            journal.append(index, term, NO_OP)
+        journal.sync()
+        journal.close()
+    with surviving_books(survey([lost]), WindowSizes()) as books:
+        applied = AppliedBooks(books.founding_id, books.index, books.replica.ledger.state_digest())
+    take(lost, open_backups(url, key), lambda: applied)
+    config = tmp_path / "cluster.toml"
+    config.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)) + f'[backup]\ntarget = "{url}"\n')
+    return ["--config", str(config)]
+
+
+def plan_and_apply(tmp_path: Path, *words: str) -> tuple[Result, Result]:
+    plan = str(tmp_path / "plan.json")
+    planned = raftpay("recover", "plan", str(tmp_path / "left"), "--out", plan, *words)
+    assert planned.exit_code == ExitCode.OK, planned.output
+    return planned, raftpay("recover", "apply", plan, *words)
+
+
+@pytest.mark.parametrize(("then", "is_encrypted"), [(0, False), (0, True), (5, False)])
+def test_a_backup_with_entries_that_the_disks_lack_is_not_given_up_silently(
+    tmp_path: Path, then: int, is_encrypted: bool
+) -> None:
+    config = backed_up(tmp_path, lacking=2, then=then, is_encrypted=is_encrypted)
+
+    planned, refused = plan_and_apply(tmp_path, *config)
+    was_written = (tmp_path / "n1").exists()
+    forced = raftpay("recover", "apply", str(tmp_path / "plan.json"), "--ignore-backup", *config)
+
+    assert ("raftpay restore --from" in planned.stderr, "raftpay recover apply" in planned.stderr) == (True, False)
+    assert (refused.exit_code, "raftpay restore --from" in refused.stderr, was_written) == (1, True, False)
+    assert (forced.exit_code, "raftpay reconcile --old file://" in forced.stderr) == (ExitCode.OK, True)
+
+
+def test_a_close_call_needs_the_identity_of_an_encrypted_backup(tmp_path: Path) -> None:
+    config = backed_up(tmp_path, then=1, is_encrypted=True)
+
+    _, refused = plan_and_apply(tmp_path, *config)
+    identity = ["--identity", str(tmp_path / "backup.identity")]
+    applied = raftpay("recover", "apply", str(tmp_path / "plan.json"), *identity, *config)
+
+    assert (refused.exit_code, "--identity" in refused.stderr) == (ExitCode.REFUSED, True)
+    assert applied.exit_code == ExitCode.OK, applied.output
+
+
+@pytest.mark.parametrize("is_mount_point", [False, True])
+def test_a_target_that_is_away_is_not_taken_for_an_empty_one(tmp_path: Path, is_mount_point: bool) -> None:
+    config = backed_up(tmp_path)
+    (tmp_path / "backup").rename(tmp_path / "unmounted")
+    if is_mount_point:
+        (tmp_path / "backup").mkdir()
+
+    _, refused = plan_and_apply(tmp_path, *config)
+
+    assert (refused.exit_code, "--ignore-backup" in refused.stderr) == (ExitCode.REFUSED, True)
+
+
+def test_a_cluster_with_a_successor_is_not_recovered_even_with_another_target(tmp_path: Path) -> None:
+    config = backed_up(tmp_path)
+    raftpay("recover", "plan", str(tmp_path / "left"), "--out", str(tmp_path / "plan.json"), *config)
+    founding_id = survey([tmp_path / "left"]).founding_id
+    Succession(open_backups((tmp_path / "backup").as_uri(), None).store, CLUSTER, founding_id).claim(0xABC)
+    (tmp_path / "cluster.toml").write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
+
+    refused = raftpay("recover", "apply", str(tmp_path / "plan.json"), "--ignore-backup", *config)
+
+    assert (refused.exit_code, "abc, has taken over" in refused.stderr) == (ExitCode.REFUSED, True)
