@@ -320,6 +320,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     shipping: None if the cluster file names no place for backups. following: None if this is no standby.
     is_compiled: whether it runs the compiled ledger; if not, the same in Python, several times slower.
     usage: None from a node of an older release.
+    restored_to: the option with which a restore to an earlier point filled its disk, such as "--before ID"; or "".
     """
 
     name: str
@@ -357,6 +358,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     following: FollowingInfo | None = None
     is_compiled: bool = False
     usage: UsageInfo | None = None
+    restored_to: str = ""
     data_directory: str
     pid: int
 

@@ -38,13 +38,13 @@ from raftpay.payments.teller import question
 # that are still missing.
 _CONCLUSIONS: Final = ("through:", "done:")
 _ENDED_SINCE: Final = (
-    "The reservation that it posted has ended since: pay the amount anew if it is owed, and nobody has paid it since"
+    "The hold that it posted has ended: pay the amount anew if it is owed and nobody has paid it since"
 )
 _RETRIED_BY_PAY: Final = (
     "`raftpay pay --retry-refused` had made it: run that again with the same file, and it is paid once"
 )
 _ANOTHER_RUN: Final = (
-    "Another run of its file may have its id now: run `raftpay pay` with the file again, and the --run of then"
+    "Another run of its file may have its id now: run `raftpay pay` with the file again, with its original --run"
 )
 # The objections whose transfers must not be sent again as they were. The ledger would refuse the first, and spend its
 # id. The second would be paid twice if the refusal is lost as well: the first id of its line is unused then. The third
@@ -82,6 +82,8 @@ class Fate(StrEnum):
     """It is missing, and a file cannot bring it back, or must not before a person has decided."""
     NOTHING = "lost, nothing to do"
     """It is missing, and moved no money in the end."""
+    UNDONE = "undone"
+    """It is missing because the restore was meant to undo it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +91,7 @@ class Finding:
     """then, now: the transfer in both books, None where it is missing. why: a sentence, "" if the fate says it all.
 
     hold: the pending transfer that is open now only because this post or void is missing.
+    is_withheld: no command may bring it back (undoing.py).
     """
 
     fate: Fate
@@ -96,6 +99,7 @@ class Finding:
     now: TransferRecord | None = None
     why: str = ""
     hold: TransferRecord | None = None
+    is_withheld: bool = False
 
     @property
     def record(self) -> TransferRecord:
@@ -251,11 +255,11 @@ class _Comparison:
         if then.id.startswith(_CONCLUSIONS) and then.debit_account == FILES:
             return Finding(Fate.NOTHING, then, why="`raftpay pay` records it again by itself")
         if flags & PENDING and self._pending_status(then) in _ENDED:
-            return Finding(Fate.NOTHING, then, why="It reserved the amount and released it again")
+            return Finding(Fate.NOTHING, then, why="It held the amount and released it again")
         if flags & VOID and target_status != "pending":
-            return Finding(Fate.NOTHING, then, why="The reservation that it voided does not exist now")
+            return Finding(Fate.NOTHING, then, why="The hold that it voided does not exist now")
         if flags & POST and target_status == "posted":
-            return Finding(Fate.OTHERWISE, then, why="The reservation was posted again, under another id")
+            return Finding(Fate.OTHERWISE, then, why="The hold was posted again, under another id")
         why = self._objection(then, target_status)
         hold = target if target_status == "pending" else None
         return Finding(Fate.DECIDE if why else Fate.LOST, then, why=why, hold=hold)
@@ -268,13 +272,13 @@ class _Comparison:
     def _objection(self, then: TransferRecord, target_status: str) -> str:
         """Why a file cannot bring the transfer back, or must not before a person has decided; "" if it can."""
         if not _is_sent(then):
-            return "It records what an operator did, who has to do it again if it is still wanted"
+            return "It records an admin action: repeat the action if it is still wanted"
         if _is_retry(then):
             return _RETRIED_BY_PAY
         if target_status in _ENDED:
             return _ENDED_SINCE
         if then.timestamp > self._certain_until:
-            return "Perhaps it was never made, and its sender was told so and has paid in another way"
+            return "It may never have been committed, and its sender may have paid in another way"
         if then in self._payments_since:
             return "The same amount was paid between the same accounts since, under another id: perhaps instead of it"
         if then.target_id or then.pending_status == "posted":

@@ -2,7 +2,7 @@
 
 There are three files beside each other: payments for `raftpay pay`, accounts for `raftpay account load`, and what a
 person has to decide, each with the command that does it. Nothing that is missing is left out of them, except transfers
-that moved no money in the end.
+that moved no money in the end, and mistakes that the restore was meant to undo.
 """
 
 import csv
@@ -28,6 +28,7 @@ from raftpay.recovery.comparing import (
     compare_accounts,
     compare_transfers,
 )
+from raftpay.recovery.undoing import Undoing
 
 DECISION_COLUMNS: Final = ("why", "command", "id", "debit_account", "credit_account", "amount", "currency", "time")
 # How many of a kind a summary names.
@@ -81,21 +82,40 @@ class Summary:
         return not any((*counts, self.missing_accounts.count, self.altered_accounts.count))
 
 
-def reconcile(old: Ledger, new: Books, *, certain_until: int, now_ns: int, files: "LostFiles | None" = None) -> Summary:
-    """Compare the books, and add what is missing to the files. Arguments as for `compare_transfers`."""
+def reconcile(
+    old: Ledger,
+    new: Books,
+    *,
+    certain_until: int,
+    now_ns: int,
+    files: "LostFiles | None" = None,
+    undoing: Undoing | None = None,
+) -> Summary:
+    """Compare the ledgers, and add what is missing to the files.
+
+    undoing: None if everything was lost by accident. Other arguments as for `compare_transfers`.
+    Raises ConfigError if a mistake was named that is not among the differences.
+    """
     summary = Summary()
     for account in compare_accounts(old, new):
+        if undoing is not None and undoing.is_mistake(account.then.id):
+            continue
         tally = summary.missing_accounts if account.now is None else summary.altered_accounts
         tally.add(account.then.id, account.then.currency)
-        if files is not None:
+        if files is not None and undoing is None:
             files.add_account(account)
-    for found in compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns):
+        elif files is not None and undoing is not None:
+            files.add_suspect_account(account, may_open=undoing.is_named)
+    findings = compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns)
+    for found in findings if undoing is None else map(undoing.revise, findings):
         record = found.record
         summary.transfers[found.fate].add(record.id, record.currency, record.amount)
         if found.hold is not None:
             summary.open_holds.add(found.hold.id, found.hold.currency, found.hold.amount)
         if files is not None:
             files.add_transfer(found)
+    if undoing is not None:
+        undoing.check_all_seen()
     if files is not None:
         files.add_freezes()
     return summary
@@ -139,12 +159,27 @@ class LostFiles:
             self._decide(f"It was {then.status}, and is {status} now", act, then.id)
         self.of_accounts = self.decisions.count
 
+    def add_suspect_account(self, found: AccountFinding, *, may_open: bool) -> None:
+        """The same after a restore that undid something: a changed limit or status may have been the mistake."""
+        then = found.then
+        if found.now is None and may_open:
+            self.accounts.add(account_line(then), then.currency)
+            if then.status == "open":
+                return
+        limit = money.format(then.overdraft_limit, then.currency)
+        why = (
+            f"The account was {then.status}, with overdraft limit {limit}. The restore may have been meant to undo that"
+        )
+        self._decide(why, [], then.id)
+        self.of_accounts = self.decisions.count
+
     def add_transfer(self, found: Finding) -> None:
         record = found.record
         if found.fate is Fate.LOST:
             self.payments.add(payment_line(as_sent(record)), record.currency)
         elif found.fate is Fate.DECIDE:
-            self._decide(found.why, [] if found.why in NOT_AS_BEFORE else _command(record), record.id, record)
+            words = [] if found.is_withheld or found.why in NOT_AS_BEFORE else _command(record)
+            self._decide(found.why, words, record.id, record)
         elif found.fate is Fate.OTHERWISE:
             self._decide(found.why or "Its id stands for another transfer now", [], record.id, record)
 

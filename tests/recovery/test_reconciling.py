@@ -31,7 +31,7 @@ from raftpay.ops.ports import free_pairs
 from raftpay.payments.forms import AccountForm
 from raftpay.payments.ids import next_id
 from raftpay.payments.lines import Sheet
-from raftpay.recovery.backups import open_backups
+from raftpay.recovery.backups import SavedState, open_backups
 from raftpay.recovery.comparing import Fate
 from raftpay.recovery.reconciling import LostFiles, reconcile
 from raftpay.recovery.survivors import survey, surviving_books
@@ -165,7 +165,8 @@ def test_a_retried_payment_comes_back_with_its_file_not_beside_it(tmp_path: Path
     assert (paid_twice.is_good, paid_twice.transfers[Fate.OTHERWISE].first) == (False, [wage.id])
 
 
-def test_the_new_books_are_not_compared_with_their_own_backup(tmp_path: Path) -> None:
+def backed_up(tmp_path: Path) -> tuple[str, Path, SavedState]:
+    """A backup of the directory n1, and a cluster file to restore it with."""
     (tmp_path / "backup").mkdir()
     url, config = (tmp_path / "backup").as_uri(), tmp_path / "new" / "cluster.toml"
     backups, path = open_backups(url, None), node(tmp_path / "n1", sizes=SIZES)
@@ -174,13 +175,32 @@ def test_the_new_books_are_not_compared_with_their_own_backup(tmp_path: Path) ->
     old = take(path, backups, lambda: applied)
     config.parent.mkdir()
     config.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
+    return url, config, old
+
+
+def test_the_new_books_are_not_compared_with_their_own_backup(tmp_path: Path) -> None:
+    url, config, old = backed_up(tmp_path)
     assert raftpay("restore", "--config", str(config), "--from", url, "--to-index", str(LAST - 2)).exit_code == 0
     new = load(config).nodes["n1"].data
-    backups.add(replace(old, founding_id=survey([new]).founding_id, taken_ns=old.taken_ns + 1))
+    open_backups(url, None).add(replace(old, founding_id=survey([new]).founding_id, taken_ns=old.taken_ns + 1))
 
     for words in ([], ["--founding", "7"]):
-        found = raftpay("reconcile", "--old", url, "--new", str(new), "--json", *words)
+        found = raftpay("reconcile", "--old", url, "--new", str(new), "--json", "--no-mistake", *words)
         assert (found.exit_code, json.loads(found.stdout)["transfers"]["lost"]["count"]) == (ExitCode.REFUSED, 20)
+
+
+def test_a_restore_before_a_mistake_is_not_undone_by_what_reconcile_prints(tmp_path: Path) -> None:
+    url, config, _ = backed_up(tmp_path)
+    assert raftpay("restore", "--config", str(config), "--from", url, "--before", "t50-0").exit_code == 0
+    words = ["reconcile", "--old", url, "--new", str(load(config).nodes["n1"].data), "--csv"]
+
+    unnamed = raftpay(*words, str(tmp_path / "all.csv"))
+    named = raftpay(*words, str(tmp_path / "rest.csv"), "--mistake", "t50-*")
+
+    assert (unnamed.exit_code, "raftpay pay" in unnamed.stderr, "--mistake" in unnamed.stderr) == (1, False, True)
+    assert (column(tmp_path / "all.csv", "id"), set(column(tmp_path / "all.decide.csv", "command"))) == ([], {""})
+    assert f"raftpay pay {tmp_path / 'rest.csv'}" in named.stderr
+    assert column(tmp_path / "rest.csv", "id") == [f"t51-{number}" for number in range(10)]
 
 
 def test_books_of_two_clusters_are_not_compared(tmp_path: Path) -> None:
