@@ -1,6 +1,9 @@
 """`raftpay drill …`: disasters on purpose, measured. raftpay.ops.drills does the work."""
 
+import getpass
+import os
 import random
+import socket
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
@@ -10,7 +13,7 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from raftpay.config import load
+from raftpay.config import ClusterConfig, load
 from raftpay.errors import ConfigError
 from raftpay.ops.drills.faults import FaultsOptions, drill_faults
 from raftpay.ops.drills.folder import PAGE_NAME
@@ -18,17 +21,18 @@ from raftpay.ops.drills.history import FOLDER_NAME, PastDrill, history
 from raftpay.ops.drills.machines import NewMachines, live_machines
 from raftpay.ops.drills.network import move_in
 from raftpay.ops.drills.node import drill_node
-from raftpay.ops.drills.page import amounts, phases
+from raftpay.ops.drills.page import amounts, phases, subject
 from raftpay.ops.drills.payers import Payers
 from raftpay.ops.drills.quorum import drill_quorum
 from raftpay.ops.drills.report import Course, Report
 from raftpay.ops.drills.restore import LiveNode, drill_restore, drill_restore_live
 from raftpay.ops.drills.run import run_drill
+from raftpay.ops.drills.site import drill_site
 from raftpay.ops.drills.standards import seconds
 from raftpay.ops.drills.standby import drill_new_switch, drill_promote, drill_switch
 from raftpay.ops.drills.strikes import ISOLATED_KINDS, KINDS
 from raftpay.ops.local import LocalCluster
-from raftpay.ops.members import ClusterView
+from raftpay.ops.members import ClusterView, view_cluster
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
 from raftpay_cli.backup import identity_option
@@ -40,6 +44,7 @@ from raftpay_cli.settings import Settings
 
 # Between two batches of a payer on a cluster in use: some 200 payments a second.
 _LIVE_PAUSE_S: Final = 0.2
+_OPERATOR: Final = "raftpay.drill.operator"
 
 
 @click.group(cls=Group)
@@ -59,18 +64,40 @@ def out_option(function: Callable[..., int]) -> Callable[..., int]:
     )(function)
 
 
+def operator_option(function: Callable[..., int]) -> Callable[..., int]:
+    def remember(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
+        context.meta[_OPERATOR] = value or _login()
+
+    return click.option(
+        "--operator",
+        callback=remember,
+        expose_value=False,
+        metavar="NAME",
+        help="Who runs the drill, for its report.  [default: your login name]",
+    )(function)
+
+
+def _login() -> str:
+    try:
+        return os.environ.get("SUDO_USER") or getpass.getuser()
+    except (KeyError, OSError):  # A container's user may have no name.
+        return f"uid {os.getuid()}"
+
+
 def payments_option(function: Callable[..., int]) -> Callable[..., int]:
     return click.option(
         "--payments",
         type=click.IntRange(min=1),
         default=5_000,
         metavar="N",
-        help="How many are made before the disaster, and after it, in a cluster made for the drill.  [default: 5000]",
+        help="Payments before the disaster, and again after it. Not used with --live.  [default: 5000]",
     )(function)
 
 
 def live_option(function: Callable[..., int]) -> Callable[..., int]:
-    return click.option("--live", is_flag=True, help="Use the cluster of the cluster.toml.")(function)
+    return click.option("--live", is_flag=True, help="Drill the cluster of your cluster.toml, not a test cluster.")(
+        function
+    )
 
 
 def _kinds(_context: click.Context, _parameter: click.Parameter, value: str | None) -> list[str] | None:
@@ -90,13 +117,14 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str | No
 @click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
 @click.option("--seed", type=int, metavar="S", help="Determines whom the faults hit, and how.  [default: a new one]")
 @out_option
+@operator_option
 @pass_settings
 def faults(
     settings: Settings, minutes: float, kinds: list[str] | None, nodes: str, seed: int | None, out: Path | None
 ) -> int:
-    """Strike a new cluster under load, and judge it.
+    """Inject faults into a test cluster under load.
 
-    Faults follow one another. At the end every payment that was acknowledged must be in the books of every node, once.
+    Faults follow one another. At the end every acknowledged payment must be in the ledger of every node, once.
     Each kind strikes at least once. The kinds cut and full need root. Your own clusters, network and disks are not
     touched.
     """
@@ -111,6 +139,7 @@ def faults(
 @live_option
 @payments_option
 @out_option
+@operator_option
 @pass_settings
 def node(settings: Settings, payments: int, live: bool, out: Path | None) -> int:
     """Lose the leader's machine, and replace it.
@@ -137,6 +166,22 @@ def node(settings: Settings, payments: int, live: bool, out: Path | None) -> int
     return _run(settings, course, out, body)
 
 
+@drill.command()
+@payments_option
+@out_option
+@operator_option
+@pass_settings
+def site(settings: Settings, payments: int, out: Path | None) -> int:
+    """Lose a whole zone, and no payment.
+
+    A test cluster has five nodes in three zones. Under load the leader's zone, with two nodes, falls silent and loses
+    its disks. The other zones must go on with every acknowledged payment; then the two nodes are replaced.
+    """
+    scope = "Of five nodes in three zones, the leader's zone is lost with its two nodes and their disks"
+    course = Course("site", scope, step=payments)
+    return _run(settings, course, out, lambda folder: drill_site(folder, course, say))
+
+
 def _new_node(folder: Path, course: Course) -> None:
     with LocalCluster(folder) as cluster, Payers(cluster.addresses) as payers:
         course.cluster_id = cluster.config.cluster_id
@@ -150,25 +195,27 @@ def _new_node(folder: Path, course: Course) -> None:
 @identity_option
 @payments_option
 @out_option
+@operator_option
 @pass_settings
 def restore(
     settings: Settings, payments: int, live: bool, url: str | None, identity: Path | None, out: Path | None
 ) -> int:
-    """Lose all disks, and restore the books.
+    """Lose all disks, and restore the ledger.
 
     Without --live the cluster is made for the drill, with a continuous backup, and destroyed. With it, the backup of
-    the cluster of your cluster.toml is restored into a temporary cluster on this machine, as if yours had been lost at
-    that moment, and compared with the books that yours has in memory. Yours is only read.
+    the cluster of your cluster.toml is restored into a temporary copy on this machine, as if yours had been lost when
+    the drill began, and compared with the ledger that yours has in memory. Your cluster and its backup are only read.
+    The drill fails if the backup was more than 30 s behind.
     """
     if not live:
         if url is not None or identity is not None:
             raise click.UsageError("--from and --identity are about the backup of a cluster in use: add --live")
-        scope = "All disks of a cluster are lost at once, and its books restored from the backup"
+        scope = "All disks of a cluster are lost at once, and its ledger is restored from the backup"
         course = Course("restore", scope, step=payments)
         return _run(settings, course, out, lambda folder: drill_restore(folder, course, say))
     config, view = settings.cluster(), settings.view(timeout_s=TIMEOUT_S)
     if url is None and config.backup is None:
-        raise ConfigError(f"{config.path} has no section [backup]: name the place of the backup with --from")
+        raise ConfigError(f"{config.path} has no section [backup]: name the backup target with --from")
     source = url or (config.backup.target if config.backup else "")
     backups, live_node = open_backups(source, identity), _live_node(view, settings.certificate())
     course = Course(
@@ -176,6 +223,7 @@ def restore(
         "The backup is restored beside the running cluster, as if that had been lost",
         cluster_id=config.cluster_id,
         is_live=True,
+        target=source,
     )
     return _run(settings, course, out, lambda folder: drill_restore_live(live_node, backups, folder, course))
 
@@ -183,14 +231,15 @@ def restore(
 @drill.command()
 @payments_option
 @out_option
+@operator_option
 @pass_settings
 def quorum(settings: Settings, payments: int, out: Path | None) -> int:
     """Lose most disks, and go on with the last.
 
-    Of three nodes made for the drill two lose their disks under load. `raftpay recover` then makes the books of the
-    third the beginning of a new cluster.
+    Of three nodes made for the drill two lose their disks under load. `raftpay recover` then starts a new cluster from
+    the third.
     """
-    scope = "The majority of the disks is lost, and a new cluster begins with the books on the last one"
+    scope = "The majority of the disks is lost, and a new cluster starts from the last one"
     course = Course("quorum", scope, step=payments)
     return _run(settings, course, out, lambda folder: drill_quorum(folder, course, say))
 
@@ -205,6 +254,7 @@ def quorum(settings: Settings, payments: int, out: Path | None) -> int:
 )
 @payments_option
 @out_option
+@operator_option
 @pass_settings
 def switch(settings: Settings, payments: int, live: bool, first: Path | None, out: Path | None) -> int:
     """Move payments to a standby cluster.
@@ -212,7 +262,8 @@ def switch(settings: Settings, payments: int, live: bool, first: Path | None, ou
     Nothing may be lost, and clients that know both clusters go on by themselves.
 
     Without --live both clusters are made for the drill. With it, the standby of your cluster.toml takes over for good,
-    as with `raftpay standby switch`, while the drill pays in XTS, the currency for tests.
+    as with `raftpay standby switch`, while the drill pays in XTS, the currency for tests. The cluster named by --first
+    stays read-only for ever.
     """
     course = Course("switch", "A standby takes over from the cluster that it follows, while clients pay", is_live=live)
     if not live:
@@ -220,9 +271,14 @@ def switch(settings: Settings, payments: int, live: bool, first: Path | None, ou
         return _run(settings, course, out, lambda folder: drill_new_switch(folder, course, say))
     if first is None:
         raise click.UsageError("name both clusters: the standby with --config, the other with --first")
-    certificate, standby = settings.certificate(), settings.view(timeout_s=TIMEOUT_S).member_addresses
-    course.cluster_id, course.nodes = settings.cluster().cluster_id, len(standby)
-    addresses = [*load(first).client_addresses, *standby.values()]
+    config, primary, view = settings.cluster(), load(first), settings.view(timeout_s=TIMEOUT_S)
+    certificate, standby = settings.certificate(), view.member_addresses
+    if config.standby is None:
+        raise ConfigError(f"{config.path} has no section [standby]: name the standby with --config")
+    founding_id = _followed_by(view, primary, certificate)
+    say(f"This ends cluster {primary.cluster_id} ({founding_id:x}) at {', '.join(primary.client_addresses)} for good.")
+    course.cluster_id, course.nodes, course.target = config.cluster_id, len(standby), config.standby.source
+    addresses = [*primary.client_addresses, *standby.values()]
 
     def body(_folder: Path) -> None:
         with Payers(addresses, currency="XTS", pause_s=_LIVE_PAUSE_S, certificate=certificate) as payers:
@@ -234,6 +290,7 @@ def switch(settings: Settings, payments: int, live: bool, first: Path | None, ou
 @drill.command()
 @payments_option
 @out_option
+@operator_option
 @pass_settings
 def promote(settings: Settings, payments: int, out: Path | None) -> int:
     """Lose a cluster that has a standby.
@@ -245,13 +302,27 @@ def promote(settings: Settings, payments: int, out: Path | None) -> int:
     return _run(settings, course, out, lambda folder: drill_promote(folder, course, say))
 
 
+def _followed_by(standby: ClusterView, primary: ClusterConfig, certificate: Path | None) -> int:
+    """The founding id of the primary. Raises ConfigError unless it is the cluster that the standby would end."""
+    addresses = {node.name: node.client for node in primary.nodes.values()}
+    leader = view_cluster(addresses, cluster_id=primary.cluster_id, certificate=certificate).leader
+    if leader is None or standby.leader is None:
+        raise ConfigError("both clusters need a leader, so the drill did not begin: see `raftpay status` of each")
+    if (origin_id := standby.leader.epoch.origin_id) != leader.founding_id:
+        raise ConfigError(
+            f"the standby follows cluster {origin_id:x}, and would end that one, but {primary.path} is the file of "
+            f"{leader.founding_id:x}. The drill did not begin: name the cluster that it follows with --first"
+        )
+    return origin_id
+
+
 def _live_node(view: ClusterView, certificate: Path | None) -> LiveNode:
     """A follower if there is one: the leader has most to do."""
     found = [(node.status.role == "leader", node.name, node.status, node.address) for node in view.nodes if node.status]
     if view.leader is None or not found:
-        raise ConfigError("no node leads, so there is nothing to compare the backup with: see `raftpay status`")
+        raise ConfigError("the cluster has no leader to compare the backup with: see `raftpay status`")
     *_, status, address = min(found, key=lambda one: one[:2])
-    return LiveNode(status, address, certificate)
+    return LiveNode(status, address, view.member_addresses[view.leader.name], certificate)
 
 
 def _isolated(kinds: list[str] | None) -> list[str]:
@@ -307,6 +378,7 @@ def _run(settings: Settings, course: Course, out: Path | None, body: Callable[[P
     where = (
         f"uses your cluster {course.cluster_id}" if course.is_live else "makes its own clusters and touches no other"
     )
+    course.operator, course.host = click.get_current_context().meta[_OPERATOR], socket.gethostname()
     say(f"{course.scope}. This drill {where}.")
     with interrupted_by_signals():
         report, folder = run_drill(course, _folder(settings, out), body)
@@ -330,6 +402,7 @@ def _shown(report: Report, folder: Path) -> Iterator[Table | Text]:
 
 
 def _figures(report: Report) -> Iterator[tuple[str, str]]:
+    yield from ((name.lower(), value) for name, value in subject(report))
     yield "longest time without payments", seconds(report.outage_s)
     for name, after, _ in phases(report):
         yield name.lower(), f"after {after}"

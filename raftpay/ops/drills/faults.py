@@ -15,7 +15,7 @@ from typing import Final
 
 from raftpay.config import render_local
 from raftpay.ops.drills import clocks, network
-from raftpay.ops.drills.judge import judge
+from raftpay.ops.drills.judge import judge, ledger_size
 from raftpay.ops.drills.payers import Payers
 from raftpay.ops.drills.recovering import nodes_of
 from raftpay.ops.drills.report import Course, Strike
@@ -80,6 +80,7 @@ def drill_faults(options: FaultsOptions, folder: Path, course: Course, say: Call
                 cluster.wait_answer(name)
             say(f"{payers.sent:,} payments answered; looking for each of them on every node")
             course.findings += judge(nodes_of(cluster), payers).findings
+            course.ledger = ledger_size(cluster.addresses[0])
         cluster.kill_all()
 
 

@@ -26,6 +26,8 @@ class PastDrill(Struct, frozen=True):
     began_at: str
     outage_s: float
     lost: Lost
+    target: str = ""
+    operator: str = ""
 
 
 def history(folder: Path) -> dict[Path, PastDrill]:

@@ -10,10 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.ledger import AccountRecord, TransferRecord
-from raftpay.operations import Lookup, Operations
+from raftpay.operations import Lookup, Operations, Request
 from raftpay.ops.check import check_books
 from raftpay.ops.demo.books import Finding
 from raftpay.ops.drills.payers import Payers
+from raftpay.ops.drills.report import LedgerSize
 from raftpay.ops.probe import ask_all, ask_patiently
 
 _ASKED_AT_A_TIME: Final = 2_000
@@ -67,9 +68,9 @@ def judge(
     seen = ask_all(nodes, lambda address: _read(address, payers, certificate))
     missing = sorted({number for books in seen.values() for number in books.missing})
     lost = [number for number in missing if until_ns is None or (payers.acknowledged_at(number) or 0) <= until_ns]
-    claim = "every payment answered as made is in the books"
+    claim = "every acknowledged payment is in the ledger"
     if until_ns is not None:
-        claim += " up to their last moment"
+        claim += " up to its recovery point"
     wrong = [f"{name}: {payers.transfer(number).id}" for name, books in seen.items() for number in books.wrong]
     unequal = [f"{name}: {account}" for name, books in seen.items() for account in books.unequal]
     present = sum(1 for _ in payers.acknowledged()) - len(missing)
@@ -85,13 +86,19 @@ def judge(
     return Verdict(findings, missing)
 
 
+def ledger_size(address: str, certificate: Path | None = None) -> LedgerSize:
+    """That of the node at this client address. Raises NotCommitted if it does not answer."""
+    status = ask_patiently(address, Operations.status, Request(), certificate=certificate)
+    return LedgerSize(status.accounts, status.transfers)
+
+
 def _common(nodes: Mapping[str, str], certificate: Path | None) -> Iterator[Finding]:
     books = check_books(nodes, deadline_s=_SAME_INDEX_WITHIN_S, certificate=certificate)
     unbalanced = [f"{node.name}: {line.currency}" for node in books.nodes for line in node.unbalanced]
     yield _finding("debits equal credits", unbalanced, "in every currency, on every node")
     differing = [] if books.has_equal_digests else [f"{name} {digest[:12]}" for name, digest in books.digests.items()]
     equal = f"digest {next(iter(books.digests.values()))[:16]} at log entry {books.index:,}"
-    yield _finding("the books are the same on every node", [*books.unreachable, *differing], equal)
+    yield _finding("the ledger is the same on every node", [*books.unreachable, *differing], equal)
 
 
 def _finding(claim: str, wrong: Sequence[str], said: str) -> Finding:

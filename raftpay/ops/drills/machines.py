@@ -93,7 +93,7 @@ class RealMachines:
         yield lost_at
         self._say(
             f"Payments go on. Now start {name} again, with an empty disk or on a new machine. The drill waits until it "
-            "has all the books."
+            "has the whole ledger."
         )
 
 
@@ -102,11 +102,11 @@ def live_machines(
 ) -> Machines:
     """Those of a cluster in use. Raises ConfigError unless all of its members are well."""
     if view.leader is None:
-        raise ConfigError("no node leads, so this is no drill: see `raftpay status`")
+        raise ConfigError("the cluster has no leader, so the drill did not begin: see `raftpay status`")
     addresses = view.member_addresses
     for name, address in addresses.items():
         if problem := doubt_of(address, timeout_s=TIMEOUT_S, certificate=certificate):
-            raise ConfigError(f"{name} is not well: {problem}. Without another one payments could stop. Mend it first")
+            raise ConfigError(f"{name} is not well: {problem}. Losing another node could stop payments: fix this first")
     if (config.path.parent / SOCKET_NAME).exists():
         return SupervisedMachines(config, addresses, certificate, say)
     return RealMachines(addresses, certificate, say)

@@ -30,13 +30,13 @@ def move_in() -> None:
     """
     assert threading.current_thread() is threading.main_thread()
     if sys.platform != "linux" or os.geteuid() != 0:
-        raise ConfigError("a network and disks of one's own need Linux and root: run the drill with sudo")
+        raise ConfigError("a private network and private disks need Linux and root: run the drill with sudo")
     if missing := [tool for tool in _TOOLS if shutil.which(tool) is None]:
         raise ConfigError(f"the program {missing[0]!r} is missing, which is in the package iproute2 or mount")
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(_NEW_MOUNTS | _NEW_NETWORK) != 0:
         raise ConfigError(
-            f"this machine permits no network of one's own ({os.strerror(ctypes.get_errno())}), as in many containers: "
+            f"this machine permits no private network ({os.strerror(ctypes.get_errno())}), as in many containers: "
             "run the drill outside of it"
         )
     # What is mounted here must not appear outside.

@@ -15,7 +15,8 @@ from raftpay.payments import money
 _TITLES: Final = {
     "faults": "Drill: faults under load",
     "node": "Drill: a machine is lost",
-    "restore": "Drill: the books are restored from the backup",
+    "site": "Drill: a whole zone is lost",
+    "restore": "Drill: the ledger is restored from the backup",
     "quorum": "Drill: a majority of disks is lost",
     "switch": "Drill: payments move to the standby cluster",
     "promote": "Drill: the primary cluster is lost",
@@ -23,9 +24,9 @@ _TITLES: Final = {
 _PHASES: Final = (
     ("detected", "Detected", "a program that watches the cluster noticed"),
     ("decided", "Recovery begun", "the drill decided by itself; add the time that your people take"),
-    ("restored", "Books available", "the cluster answered again"),
+    ("restored", "Ledger available", "the cluster answered again"),
     ("first_payment", "First payment", "the next one that was acknowledged"),
-    ("redundant", "Full redundancy", "as many copies of the books as before"),
+    ("redundant", "Full redundancy", "as many copies of the ledger as before"),
 )
 
 
@@ -44,11 +45,23 @@ def render_page(report: Report) -> str:
         picture=_picture(report),
         tables="\n".join(_tables(report)),
         footer=escape(
-            f"Measured by raftpay {report.release} in one run; nothing is estimated. RTO is the time without payments, "
+            f"Measured by raftpay {report.release} in one run. RTO is the time without payments, "
             "RPO the age of the oldest payment lost. Figures that correspond to a level of a standard are no proof of "
             "compliance, which also covers sites, staff and procedures."
         ),
     )
+
+
+def subject(report: Report) -> list[tuple[str, str]]:
+    """Which cluster, backup and ledger the report is about, and who answers for it."""
+    size = report.ledger
+    kind = "in use" if report.is_live else "made for this drill, with all nodes on one machine"
+    return [
+        ("Cluster", f"{report.cluster_id or '-'}, {kind}"),
+        ("Backup target", report.target or "not used in this drill"),
+        ("Ledger", "not measured" if size is None else f"{size.accounts:,} accounts, {size.transfers:,} transfers"),
+        ("Operator", f"{report.operator}, on {report.host}" if report.operator else "not recorded"),
+    ]
 
 
 def phases(report: Report) -> list[tuple[str, str, str]]:
@@ -95,10 +108,12 @@ def _picture(report: Report) -> str:
         title="Payments per second, as clients saw them",
         subtitle="below: how long each fault lasted" if report.strikes else "below: the time until each step",
         bands=report.bands,
+        since="the disaster" if report.marks and report.marks[0].at_s == 0 else "the first acknowledgement",
     )
 
 
 def _tables(report: Report) -> Iterator[str]:
+    yield _table("What was drilled", (), subject(report))
     if report.recovery is not None:
         yield _table("Time line", ("", "after", ""), phases(report), numbers=(1,))
         affected = [
@@ -123,7 +138,7 @@ def _tables(report: Report) -> Iterator[str]:
 
 def _lost(report: Report) -> str:
     if not report.lost.count:
-        return "everything acknowledged is in the books"
+        return "everything acknowledged is in the ledger"
     return f"the oldest was acknowledged {seconds(report.lost_age_s)} before the disaster"
 
 
@@ -142,4 +157,4 @@ def _table(title: str, heads: Sequence[str], rows: Iterable[Sequence[str]], *, n
         return f"<tr>{''.join(made)}</tr>"
 
     body = "\n".join(line(row, "td") for row in rows)
-    return f"<h2>{title}</h2>\n<table>\n{line(heads, 'th')}\n{body}\n</table>"
+    return f"<h2>{title}</h2>\n<table>\n{line(heads, 'th') if heads else ''}\n{body}\n</table>"

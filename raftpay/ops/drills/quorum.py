@@ -23,7 +23,7 @@ def drill_quorum(folder: Path, course: Course, say: Callable[[str], None]) -> No
         lose(cluster, others, payers, course)
         survivor = cluster.config.node(left).data
     plan = make_plan([survivor], WindowSizes())
-    say(f"{left} is left, with {len(plan.doubtful):,} transfers in doubt; a new cluster begins with its books")
+    say(f"{left} is left, with {len(plan.doubtful):,} transfers in doubt; a new cluster begins with its ledger")
     with recovered(
         folder / "recovered", course, lambda config: carry_out(plan, config, time.time_ns(), sizes=WindowSizes())
     ) as found:

@@ -16,7 +16,7 @@ from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.window import WindowSizes
 from raftpay.operations import Operations, Question
 from raftpay.ops.demo.books import Finding
-from raftpay.ops.drills.judge import judge
+from raftpay.ops.drills.judge import judge, ledger_size
 from raftpay.ops.drills.payers import Payers
 from raftpay.ops.drills.report import Course, payments
 from raftpay.ops.local import CONFIG_NAME, LocalCluster
@@ -42,6 +42,7 @@ class Recovered:
 
 def lose(cluster: LocalCluster, names: Sequence[str], payers: Payers, course: Course) -> None:
     """Lose these nodes with their disks, so that nobody can pay any more, and stop the others."""
+    course.ledger = ledger_size(cluster.address(names[0]))
     course.struck_at = time.monotonic()
     for name in names:
         cluster.kill(name)
@@ -93,7 +94,7 @@ def pay_on(cluster: LocalCluster, course: Course) -> Finding:
         payers.finish()
     course.acks = [*course.acks, *payers.acks]
     said = f"{payers.sent:,} on each of {course.nodes} nodes"
-    return judge(nodes_of(cluster), payers).summary("payments made after the recovery are in the books", said)
+    return judge(nodes_of(cluster), payers).summary("payments made after the recovery are in the ledger", said)
 
 
 def account_for(
@@ -132,8 +133,8 @@ def wait_backed_up(backups: Backups, cluster_id: str, founding_id: int | None, *
                 return history
         time.sleep(_PAUSE_S)
     raise NotCommitted(
-        f"the backup does not reach log entry {index:,} after {PATIENCE_S:g} s: it stands still, or is another "
-        "cluster's. See `raftpay status`"
+        f"the backup does not reach log entry {index:,} after {PATIENCE_S:g} s: it has stalled, or belongs to "
+        "another cluster. See `raftpay status`"
     )
 
 

@@ -52,6 +52,11 @@ class Payments(Struct, frozen=True):
     sums: dict[str, int]
 
 
+class LedgerSize(Struct, frozen=True):
+    accounts: int
+    transfers: int
+
+
 class Strike(Struct, frozen=True):
     """One fault. node: whom it hit. lasted: from the strike until everything was mended. silence_s: the longest time
     without an acknowledgement around it.
@@ -64,7 +69,8 @@ class Strike(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True, kw_only=True):
-    """Everything. Times in seconds count from the first acknowledgement, but for those in `recovery`.
+    """Everything. Times in seconds count from the first acknowledgement, or from the disaster if that came
+    first, but for those in `recovery`.
 
     drill: its name on the command line. scope: on what it ran. is_live: whether that was a cluster in use.
     began_at: ISO 8601. release: of raftpay.
@@ -73,6 +79,8 @@ class Report(Struct, frozen=True, kw_only=True):
     at_risk: payments that the disaster caught unanswered, or not yet safe. lost: payments that had been acknowledged
         and were not in the books afterwards. lost_age_s: how long before the disaster the oldest of them was
         acknowledged; 0 if none was lost.
+    target: the URL of the backup, "" if the drill used none. operator, host: who ran it, and on which machine.
+    ledger: at the disaster, or at the end where there are many; None if the drill did not get so far.
     """
 
     drill: str
@@ -94,6 +102,10 @@ class Report(Struct, frozen=True, kw_only=True):
     marks: list[Mark]
     bands: list[Band]
     payments: Series
+    target: str = ""
+    operator: str = ""
+    host: str = ""
+    ledger: LedgerSize | None = None
     release: str = raftpay.__version__
     format_version: int = FORMAT_VERSION
 
@@ -122,6 +134,10 @@ class Course:
     at_risk: Payments = field(default_factory=lambda: Payments(0, {}))
     lost: Payments = field(default_factory=lambda: Payments(0, {}))
     lost_age_s: float = 0.0
+    target: str = ""
+    operator: str = ""
+    host: str = ""
+    ledger: LedgerSize | None = None
 
 
 # The names below the picture, and the moments that end them.
@@ -137,7 +153,8 @@ _PHASES: Final = {
 def conclude(course: Course) -> Report:
     """Compute the figures."""
     acks = sorted(course.acks, key=lambda ack: ack.at_s)
-    zero = acks[0].at_s if acks else course.struck_at or 0.0
+    starts = [ack.at_s for ack in acks[:1]] + ([] if course.struck_at is None else [course.struck_at])
+    zero = min(starts, default=0.0)
     acks = [Ack(ack.at_s - zero, ack.payments, ack.latency_s) for ack in acks]
     recovery, marks, bands = None, list[Mark](), list[Band]()
     if (struck_at := course.struck_at) is not None:
@@ -180,12 +197,16 @@ def conclude(course: Course) -> Report:
         marks=marks,
         bands=bands,
         payments=throughput(acks, bucket_s=bucket_for(end_s, buckets_max=_BUCKETS_MAX), end_s=end_s),
+        target=course.target,
+        operator=course.operator,
+        host=course.host,
+        ledger=course.ledger,
     )
 
 
 def _outage_s(acks: Sequence[Ack], marks: Sequence[Mark]) -> float:
     """marks: the disaster and the first payment after it, if there was one disaster."""
-    if len(marks) == 2 and marks[0].at_s < 0:
+    if len(marks) == 2 and all(ack.at_s > marks[0].at_s for ack in acks[:1]):
         # Nobody paid in this cluster before.
         return marks[1].at_s - marks[0].at_s
     gap = gap_around(acks, Span(marks[0].at_s, marks[1].at_s)) if len(marks) == 2 else longest_gap(acks)

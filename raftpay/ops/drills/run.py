@@ -20,7 +20,7 @@ def run_drill(course: Course, out: Path, body: Callable[[Path], None]) -> tuple[
         except ConfigError:
             raise
         except RaftpayError as error:
-            course.findings.append(Finding("the drill came to its end", False, str(error)))
+            course.findings.append(Finding("the drill ran to its end", False, str(error)))
         report = conclude(course)
         save(report, folder)
         return report, folder

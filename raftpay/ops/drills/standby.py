@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.client import Client
-from raftpay.ops.drills.judge import judge
+from raftpay.ops.drills.judge import judge, ledger_size
 from raftpay.ops.drills.payers import Payers
 from raftpay.ops.drills.recovering import (
     PATIENCE_S,
@@ -34,6 +34,7 @@ def drill_switch(
     """Let the standby take over while clients pay that know both clusters. standby: its client addresses, by name."""
     course.acks = payers.acks
     payers.wait_for_more(course.step)
+    course.ledger = ledger_size(next(iter(standby.values())), certificate)
     course.struck_at, course.disaster = time.monotonic(), "the switch begins"
     with Client(list(standby.values()), deadline_s=PATIENCE_S, certificate=certificate) as client:
         client.take_over()
@@ -78,7 +79,7 @@ def _followed(folder: Path, course: Course) -> Iterator[tuple[LocalCluster, Loca
     target.mkdir()
     backups = open_backups(target.as_uri(), None)
     with LocalCluster(folder / "first", settings=f'[backup]\ntarget = "{target.as_uri()}"\n') as first:
-        course.cluster_id = first.config.cluster_id
+        course.cluster_id, course.target = first.config.cluster_id, target.as_uri()
         config = write_config(folder / "standby", course, f'[standby]\nsource = "{target.as_uri()}"\n')
         with Payers([*first.addresses, *config.client_addresses]) as payers:
             course.acks = payers.acks

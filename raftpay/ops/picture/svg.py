@@ -56,15 +56,19 @@ def render(
     title: str,
     subtitle: str,
     bands: Sequence[Band] = (),
+    since: str = "the first acknowledgement",
 ) -> str:
-    """The whole file. silence: the gap to shade and name, if there was one. bands: with short names."""
+    """The whole file. silence: the gap to shade and name, if there was one. bands: with short names.
+
+    since: what happened at 0 s.
+    """
     rate_ticks = ticks(max(series.rates), count_max=5)
     labels = place_labels(marks, lambda at_s: Frame(0, series.end_s, 1).x(at_s))
     lanes = 1 + max((label.lane for label in labels), default=0)
     frame = Frame(_HEAD + lanes * _LANE + 8, series.end_s, rate_ticks[-1])
     parts = [
         head(title, subtitle, height=HEIGHT + len(bands) * _BAND),
-        _axes(frame, series, rate_ticks),
+        _axes(frame, series, rate_ticks, since),
         _shade(frame, silence) if silence is not None else "",
         _bars(frame, series),
         _gap_name(frame, silence) if silence is not None else "",
@@ -103,7 +107,7 @@ def place_labels(marks: Sequence[Mark], x_of: Callable[[float], float]) -> list[
     ]
 
 
-def _axes(frame: Frame, series: Series, rate_ticks: Sequence[float]) -> str:
+def _axes(frame: Frame, series: Series, rate_ticks: Sequence[float], since: str) -> str:
     parts = []
     for rate in rate_ticks:
         y, kind = frame.y(rate), "axis" if rate == 0 else "grid"
@@ -113,9 +117,7 @@ def _axes(frame: Frame, series: Series, rate_ticks: Sequence[float]) -> str:
         x = frame.x(at_s)
         parts.append(f'<line class="axis" x1="{x:.1f}" y1="{_BOTTOM}" x2="{x:.1f}" y2="{_BOTTOM + 5}"/>')
         parts.append(text_at(x, _BOTTOM + 20, seconds_label(at_s), "tick quiet", "middle"))
-    parts.append(
-        text_at((_LEFT + _RIGHT) / 2, HEIGHT - 14, "seconds since the first acknowledgement", "quiet", "middle")
-    )
+    parts.append(text_at((_LEFT + _RIGHT) / 2, HEIGHT - 14, f"seconds since {since}", "quiet", "middle"))
     middle = (frame.top + _BOTTOM) / 2
     width = seconds_label(series.bucket_s) if series.bucket_s >= 1 else f"{series.bucket_s * 1000:g} ms"
     unit = f"payments per second, each {width}"

@@ -42,7 +42,7 @@ def test_acknowledged_payments_that_are_missing_are_counted(cluster: LocalCluste
     verdict = judge(nodes_of(cluster), told)
 
     assert verdict.missing == list(payers.acknowledged())
-    assert wrong_in(verdict)["every payment answered as made is in the books"].startswith("not so: elsewhere:0")
+    assert wrong_in(verdict)["every acknowledged payment is in the ledger"].startswith("not so: elsewhere:0")
 
 
 def test_restored_books_may_lack_only_what_came_after_their_last_moment(cluster: LocalCluster, payers: Payers) -> None:
@@ -53,7 +53,7 @@ def test_restored_books_may_lack_only_what_came_after_their_last_moment(cluster:
 
     earlier, later = (judge(nodes_of(cluster), told, until_ns=until_ns) for until_ns in (first - 1, first))
 
-    claim = "every payment answered as made is in the books up to their last moment"
+    claim = "every acknowledged payment is in the ledger up to its recovery point"
     assert claim not in wrong_in(earlier)
     assert wrong_in(later)[claim] == "not so: later:0"
 

@@ -1,9 +1,13 @@
-"""`raftpay drill node` and `restore`, on clusters of their own and on one in use."""
+"""Each drill of a loss, on clusters of their own and on one in use."""
 
 import json
+import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -57,6 +61,15 @@ def test_a_lost_machine_is_replaced_and_nothing_is_lost(tmp_path: Path) -> None:
     assert 0 < recovery["first_payment_s"] < recovery["redundant_s"]
 
 
+def test_a_whole_zone_is_lost_and_no_payment(tmp_path: Path) -> None:
+    report = drill("site", "--payments", "300", "--out", str(tmp_path), "--operator", "ann")
+
+    assert (report["is_good"], report["lost"]["count"], report["nodes"], report["operator"]) == (True, 0, 5, "ann")
+    assert report["findings"][0]["found"] == f"{report['acknowledged']:,} on each of 5 nodes"
+    assert report["acknowledged"] > report["ledger"]["transfers"] >= 250
+    assert 0 < report["recovery"]["first_payment_s"] < report["recovery"]["redundant_s"]
+
+
 def test_a_standby_takes_over_and_nothing_is_lost(tmp_path: Path) -> None:
     report = drill("switch", "--payments", "500", "--out", str(tmp_path))
 
@@ -85,10 +98,47 @@ def test_the_backup_of_a_cluster_in_use_is_restored_beside_it(live: LocalCluster
 
     after = live.wait_answer(live.wait_leader())
     assert (report["is_good"], report["is_live"], report["cluster_id"]) == (True, True, live.config.cluster_id)
-    assert report["findings"][0]["claim"] == "the restored books are those of the running cluster"
+    assert report["findings"][0]["claim"] == "the restored ledger is that of the running cluster"
     assert (after.transfers, after.accounts) == (before.transfers, before.accounts)
+    assert report["ledger"] == {"accounts": before.accounts, "transfers": before.transfers}
+    assert (report["target"].endswith("/backup"), report["operator"] != "") == (True, True)
     listed = CliRunner().invoke(root, ["drill", "list", "--config", str(live.config_path), "--json"])
     assert [one["drill"] for one in json.loads(listed.stdout)] == ["restore"]
+
+
+def test_what_reaches_the_backup_after_the_drill_began_counts_as_lost(live: LocalCluster, tmp_path: Path) -> None:
+    assert live.config.backup is not None
+    target, stalled = Path(live.config.backup.target.removeprefix("file://")), tmp_path / "stalled"
+    shutil.copytree(target, stalled, ignore=shutil.ignore_patterns(".*"))
+    with Client(live.addresses) as client:
+        client.create_transfers([Transfer("late", "a", "b", 55)])
+    words = ["--live", "--config", str(live.config_path), "--from", stalled.as_uri(), "--out", str(tmp_path / "out")]
+
+    is_over = threading.Event()
+
+    def resume() -> None:
+        while not is_over.wait(0.2):
+            if any(tmp_path.glob("out/*/clusters/restored")):
+                catch_up(stalled, target)
+
+    with ThreadPoolExecutor() as pool:
+        pool.submit(resume)
+        try:
+            report = drill("restore", *words)
+        finally:
+            is_over.set()
+
+    assert report["lost"] == {"count": 1, "sums": {"EUR": 55}}
+    assert report["lost_age_s"] > 0
+
+
+def catch_up(copy: Path, target: Path) -> None:
+    for path in sorted(target.rglob("[!.]*")):
+        new = copy / path.relative_to(target)
+        if path.is_file() and not new.exists():
+            new.parent.mkdir(parents=True, exist_ok=True)
+            with suppress(FileNotFoundError):
+                new.hardlink_to(path)
 
 
 def test_a_drill_with_a_damaged_backup_fails(live: LocalCluster, tmp_path: Path) -> None:
@@ -135,6 +185,9 @@ def test_the_leader_of_raftpay_up_is_lost_and_replaced(tmp_path: Path) -> None:
 
 def test_the_standby_of_a_cluster_in_use_takes_over(tmp_path: Path) -> None:
     with _followed(tmp_path, Course("switch", "", step=100)) as (first, standby, payers):
+        words = ["drill", "switch", "--live", "--config", str(standby.config_path), "--first", str(standby.config_path)]
+        wrong_first = CliRunner().invoke(root, words)
+        assert (wrong_first.exit_code, "would end that one" in wrong_first.stderr) == (ExitCode.USAGE, True)
         report = drill("switch", "--live", "--config", str(standby.config_path), "--first", str(first.config_path))
         payers.wait_for_more(100)
 

@@ -3,6 +3,7 @@
 import re
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from raftpay.errors import ConfigError, LocalClusterError
@@ -10,7 +11,7 @@ from raftpay.ops.demo.books import Finding
 from raftpay.ops.drills.folder import CLUSTERS_NAME, PAGE_NAME
 from raftpay.ops.drills.history import history
 from raftpay.ops.drills.page import render_page
-from raftpay.ops.drills.report import Course, Payments, Strike, conclude
+from raftpay.ops.drills.report import Course, LedgerSize, Payments, Report, Strike, conclude
 from raftpay.ops.drills.run import run_drill
 from raftpay.ops.drills.standards import answers
 from raftpay.ops.picture.timeline import Ack, Span
@@ -46,16 +47,67 @@ def test_the_page_has_the_figures_stands_alone_and_escapes_what_it_quotes() -> N
 
 
 @pytest.mark.parametrize(
-    ("first_payment_s", "lost_age_s", "level"),
-    [(9.0, 0.0, "level 6"), (9.0, 0.7, "level 5"), (9.0, 1801.0, "below 5"), (3600.0, 0.0, "below 5")],
+    ("drill", "first_payment_s", "lost_age_s", "level"),
+    [
+        ("site", 9.0, 0.0, "level 6"),
+        ("site", 5400.0, 0.0, "level 5"),
+        ("restore", 9.0, 0.0, "level 5"),
+        ("promote", 9.0, 0.0, "level 5"),
+        ("restore", 5400.0, 0.7, "level 5"),
+        ("restore", 9.0, 1801.0, "a level below 5"),
+        ("restore", 7201.0, 0.0, "a level below 5"),
+    ],
 )
-def test_figures_correspond_to_a_level(first_payment_s: float, lost_age_s: float, level: str) -> None:
-    report = conclude(course_of_a_loss(first_payment_s=first_payment_s, lost_age_s=lost_age_s))
+def test_figures_correspond_to_a_level(drill: str, first_payment_s: float, lost_age_s: float, level: str) -> None:
+    course = course_of_a_loss(first_payment_s=first_payment_s, lost_age_s=lost_age_s)
+    course.drill, course.lost = drill, course.lost if lost_age_s else Payments(0, {})
 
-    measured = next(answer.measured for answer in answers(report) if answer.standard.startswith("GB/T"))
+    measured = next(answer.measured for answer in answers(conclude(course)) if answer.standard.startswith("GB/T"))
 
-    assert "correspond to" in measured
-    assert measured.endswith(level)
+    assert measured.endswith(f"correspond to {level}")
+    assert "on one machine" in measured
+
+
+@pytest.mark.parametrize("drill", ["node", "switch", "quorum", "faults"])
+def test_a_drill_that_loses_no_site_claims_no_level(drill: str) -> None:
+    course = course_of_a_loss(lost_age_s=0.0)
+    course.drill = drill
+
+    said = " ".join(answer.measured for answer in answers(conclude(course)))
+
+    assert not re.search(r"correspond|level \d|within|Your backup|switched your", said)
+
+
+def test_the_page_names_target_operator_and_size() -> None:
+    course = course_of_a_loss()
+    course.target, course.operator, course.host = "s3://pay/backup", "ann", "ops-1"
+    course.ledger = LedgerSize(1_200, 3_400_000)
+
+    page = render_page(conclude(course))
+
+    expected = ["s3://pay/backup", "ann, on ops-1", "1,200 accounts, 3,400,000 transfers"]
+    assert [text for text in expected if text not in page] == []
+
+
+def test_a_report_without_these_fields_still_opens(tmp_path: Path) -> None:
+    written = msgspec.to_builtins(conclude(course_of_a_loss()))
+    for key in ("target", "operator", "host", "ledger"):
+        del written[key]
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old" / "report.json").write_bytes(msgspec.json.encode(written))
+
+    assert [past.lost.count for past in history(tmp_path).values()] == [20]
+    assert "not recorded" in render_page(msgspec.convert(written, Report))
+
+
+def test_the_chart_begins_at_a_disaster_that_came_before_all_payments() -> None:
+    course = course_of_a_loss()
+    course.acks = course.acks[-1:]
+
+    report = conclude(course)
+
+    assert ([mark.at_s for mark in report.marks], report.outage_s) == ([0.0, 9.0], 9.0)
+    assert "seconds since the disaster" in render_page(report)
 
 
 def test_a_drill_that_cannot_go_on_has_failed_and_keeps_the_logs(tmp_path: Path) -> None:
