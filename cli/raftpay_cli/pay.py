@@ -3,13 +3,16 @@ raftpay.payments.
 """
 
 import asyncio
+import re
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
-from raftpay.payments import Noun, PayOptions, PayRun, Summary, check_file
+from raftpay.errors import ConfigError
+from raftpay.payments import Noun, PayOptions, PayRun, Summary, check_file, money
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
 from raftpay_cli.command import Command, pass_settings
@@ -43,6 +46,7 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
         ),
         click.option("--check", is_flag=True, help="Only check the file; nothing is sent, no cluster is needed."),
         click.option("--skip-malformed", is_flag=True, help="Send the other lines even if some are malformed."),
+        click.option("--strict", is_flag=True, help="Send nothing if any line is malformed. This is the default."),
         click.option(
             "--report",
             type=click.Path(path_type=Path, dir_okay=False),
@@ -55,7 +59,15 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
             "own_currencies",
             multiple=True,
             metavar="CODE",
-            help="CODE is your own unit, not an ISO 4217 code, counted in whole numbers; repeatable.",
+            help="Accept CODE as a unit of your own, counted in whole numbers; repeatable.",
+        ),
+        click.option(
+            "--exponent",
+            "exponents",
+            multiple=True,
+            metavar="CODE=N",
+            help="Accept CODE as a unit of your own with N decimals in this file, like BTC=8; repeatable. "
+            "Other commands show its amounts in minor units.",
         ),
     )
     for decorator in reversed(decorators):
@@ -111,6 +123,9 @@ def load(settings: Settings, /, file: Path, **given: Any) -> int:
 
 
 def _options(settings: Settings, file: Path, noun: Noun, given: dict[str, Any]) -> PayOptions:
+    if given["strict"] and given["skip_malformed"]:
+        raise click.UsageError("--strict and --skip-malformed cannot be combined")
+    is_run_given = click.get_current_context().get_parameter_source("run") is ParameterSource.COMMANDLINE
     return PayOptions(
         path=file,
         addresses=() if given["check"] else settings.addresses(),
@@ -127,7 +142,16 @@ def _options(settings: Settings, file: Path, noun: Noun, given: dict[str, Any]) 
         own_currencies=given["own_currencies"],
         skips_malformed=given["skip_malformed"],
         may_ignore_columns=given["ignore_columns"],
+        exponents=dict(map(_exponent, given["exponents"])),
+        is_run_empty=is_run_given and not given["run"],
     )
+
+
+def _exponent(text: str) -> tuple[str, int]:
+    found = re.fullmatch(r"([^=]+)=([0-9]{1,9})", text)
+    if found is None:
+        raise ConfigError(f"--exponent {text!r}: expected CODE=N with N from 0 to {money.EXPONENT_MAX}, like BTC=8")
+    return found[1], int(found[2])
 
 
 def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) -> int:

@@ -43,7 +43,7 @@ def value(options: PayOptions, summary: Summary, *, is_check: bool = False) -> d
         "totals": {
             currency: {
                 "lines": total.lines,
-                "amount": money.format(total.amount_minor, currency),
+                "amount": money.format(total.amount_minor, currency, exponent=options.exponents.get(currency)),
                 "amount_minor": total.amount_minor,
             }
             for currency, total in sorted(summary.totals.items())
@@ -54,6 +54,7 @@ def value(options: PayOptions, summary: Summary, *, is_check: bool = False) -> d
     if not is_check:
         fields |= {
             "exists": summary.exists,
+            "run": options.run_name if options.noun is Noun.PAYMENTS else None,
             "begun_at": summary.begun_at,
             "done_at": summary.done_at,
             "seconds": round(summary.seconds, 3),
@@ -92,7 +93,9 @@ def tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str
 
 
 def _since(summary: Summary) -> str:
-    return f", since {moment(summary.begun_at)}" if summary.begun_at and summary.exists else ""
+    return (
+        f", since {moment(summary.begun_at)}" if summary.begun_at and summary.exists and not summary.is_adopted else ""
+    )
 
 
 def _again(summary: Summary) -> str:
@@ -113,7 +116,7 @@ def _total_tables(options: PayOptions, summary: Summary, title: str) -> Iterator
         return
     totals = table("currency", "lines", "amount", right=("lines", "amount"), title=title)
     for currency, total in sorted(summary.totals.items()):
-        amount = money.format(total.amount_minor, currency)
+        amount = money.format(total.amount_minor, currency, exponent=options.exponents.get(currency))
         totals.add_row(currency, f"{total.lines:,}", amount if options.noun is Noun.PAYMENTS else "")
     yield totals
 

@@ -2,14 +2,15 @@
 killed.
 
 Bytes become records (records.py), records events (forms.py), events batches (lines.py), all stored before the first one
-is sent (kept.py). The ledger's own register says what the file means (register.py, choice.py, earlier.py, opening.py).
+is sent (kept.py). The ledger's own register says what the file means (register.py, choice.py, earlier.py, opening.py),
+unless a release without a register began it (derived.py, adopting.py).
 A crew of processes (crew.py, worker.py, teller.py) brings the batches into the ledger; run.py counts what became of
 each line and report.py writes down the rejected ones. `raftpay pay`, `raftpay account load` and the demo use the names
 exported here.
 """
 
 from raftpay.payments.lines import Rejection
-from raftpay.payments.opening import moment
 from raftpay.payments.options import Noun, PayOptions
+from raftpay.payments.register import moment
 from raftpay.payments.run import PayRun, check_file, pay_file
 from raftpay.payments.summary import Acknowledgement, CurrencyTotal, Summary

@@ -8,7 +8,7 @@ a person knows.
 
 import sqlite3
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from operator import eq
@@ -19,6 +19,7 @@ import msgspec
 from raftpay.client import AsyncClient
 from raftpay.ledger import Transfer, TransferRecord
 from raftpay.payments import money
+from raftpay.payments.derived import content_of
 from raftpay.payments.register import ASKED_AT_A_TIME, FILES, Register, Run, before_payments, note
 from raftpay.payments.teller import Teller, question
 
@@ -67,7 +68,7 @@ class Marks:
         self._smallest: list[int] = []
 
     def see(self, payment: Transfer) -> None:
-        number = int.from_bytes(blake2b(_content(payment), digest_size=_MARK_BYTES).digest())
+        number = int.from_bytes(blake2b(content_of(payment), digest_size=_MARK_BYTES).digest())
         smallest = self._smallest
         if len(smallest) == MARKS_MAX and number >= smallest[-1]:
             return
@@ -83,7 +84,8 @@ class Marks:
 class Earlier:
     """The payments of earlier versions, in a temporary SQLite database, because they may not fit into memory."""
 
-    def __init__(self, *, has_ids: bool) -> None:
+    def __init__(self, exponents: Mapping[str, int], *, has_ids: bool) -> None:
+        self._exponents = exponents
         # Whether the current file has ids.
         self._has_ids = has_ids
         self._base = sqlite3.connect("", isolation_level=None)
@@ -122,12 +124,12 @@ class Earlier:
                     _, living = await teller.pay(asked, deadline_s=deadline_s)
                     found = await client.lookup_transfers(living, deadline_s=deadline_s)
                 rows = [
-                    (line + place, given, _content(record), record.id, _words(record, given))
+                    (line + place, given, content_of(record), record.id, words(record, given, self._exponents))
                     for place, (given, record) in enumerate(
                         zip(ids if run.has_ids else [""] * len(ids), found, strict=True)
                     )
                     # An id may have been used before this file existed.
-                    if record is not None and record.debit_account != FILES and record.timestamp > runs[0].begun_at
+                    if record is not None and record.debit_account != FILES and record.timestamp > runs[0].since
                 ]
                 self._base.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
                 if run.has_ids:
@@ -152,7 +154,7 @@ class Earlier:
 
     def take(self, line: int, payment: Transfer) -> str | None:
         """The id with which this line of the file is already paid, or None. Each payment covers one line."""
-        content = _content(payment)
+        content = content_of(payment)
         self._base.execute("DELETE FROM unpaid WHERE given = ?", (payment.id,))
         query = "SELECT rowid, line, id, content FROM payment WHERE given = ? AND taken = 0"
         row = self._base.execute(query, (payment.id,)).fetchone()
@@ -183,11 +185,11 @@ class Earlier:
 
     def _miss(self, line: int, payment: Transfer, rowid: int | None) -> None:
         self._difference.unpaid += 1
-        words = _words(payment, payment.id if self._has_ids else "")
+        text = words(payment, payment.id if self._has_ids else "", self._exponents)
         if rowid is not None and rowid not in self._altered and len(self._altered) < SHOWN_MAX:
-            self._altered[rowid] = (line, words)
+            self._altered[rowid] = (line, text)
         elif len(self._unpaid) < SHOWN_MAX:
-            self._unpaid.append((line, words))
+            self._unpaid.append((line, text))
 
     def difference(self) -> Difference:
         """How the file differs. Call this after `take` for each of its lines."""
@@ -195,19 +197,19 @@ class Earlier:
         (difference.gone,) = self._base.execute("SELECT count(*) FROM payment WHERE taken = 0").fetchone()
         query = "SELECT text FROM payment WHERE rowid = ? AND taken = 0"
         altered, unpaid = [], self._unpaid
-        for rowid, (line, words) in self._altered.items():
+        for rowid, (line, text) in self._altered.items():
             paid = self._base.execute(query, (rowid,)).fetchone()
             if paid:
-                altered.append(f"line {line}, altered: paid as {paid[0]}; now {words}")
+                altered.append(f"line {line}, altered: paid as {paid[0]}; now {text}")
             else:
-                unpaid.append((line, words))
+                unpaid.append((line, text))
         gone = self._base.execute(
             "SELECT rowid, line, text FROM payment WHERE taken = 0 ORDER BY line LIMIT ?", (2 * SHOWN_MAX,)
         )
         shown = [
             *altered,
             *(f"line {line} before, paid and gone: {text}" for rowid, line, text in gone if rowid not in self._altered),
-            *(f"line {line}, not paid: {words}" for line, words in sorted(unpaid)),
+            *(f"line {line}, not paid: {text}" for line, text in sorted(unpaid)),
         ]
         more = difference.unpaid + difference.gone - len(altered) - len(shown[:SHOWN_MAX])
         difference.shown = [*shown[:SHOWN_MAX], *([f"and {more:,} more"] if more else [])]
@@ -217,23 +219,9 @@ class Earlier:
         self._base.close()
 
 
-def _content(payment: Transfer | TransferRecord) -> bytes:
-    """Everything in a line except its id."""
-    return msgspec.msgpack.encode(
-        (
-            payment.debit_account,
-            payment.credit_account,
-            payment.amount,
-            payment.currency,
-            payment.code,
-            payment.flags,
-            payment.reference,
-            payment.timeout_s,
-        )
-    )
-
-
-def _words(payment: Transfer | TransferRecord, given_id: str) -> str:
-    amount = f"{money.format(payment.amount or 0, payment.currency)} {payment.currency}"
+def words(payment: Transfer | TransferRecord, given_id: str, exponents: Mapping[str, int]) -> str:
+    """A payment, for people. exponents: as in PayOptions."""
+    currency = payment.currency
+    amount = f"{money.format(payment.amount or 0, currency, exponent=exponents.get(currency))} {currency}"
     reference = f" {payment.reference!r}" if payment.reference else ""
     return f"{payment.debit_account} to {payment.credit_account} {amount}{reference}{given_id and f', id {given_id}'}"

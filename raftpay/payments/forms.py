@@ -8,7 +8,7 @@ account exist, is there money) are up to the ledger.
 import difflib
 import re
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
@@ -33,6 +33,8 @@ from raftpay.payments.teller import Strange
 
 # Given a line and its transfer: the id with which it is already paid, if it is.
 PaidId = Callable[[int, Transfer], str | None]
+# Given the transfer of a line without an id: its id.
+MakeId = Callable[[Transfer], str]
 
 TIMEOUT_S_MAX: Final = 10 * 366 * 24 * 3600
 
@@ -135,6 +137,7 @@ class Form(Protocol):
     optional: tuple[str, ...]
     created: int
     exists: int
+    made_ids: int
 
     def event(self, fields: Mapping[str, str], line: int) -> Transfer | Account:
         """The ledger's event for a line, given by column name. Raises LineError. Called once per line, in order."""
@@ -153,13 +156,17 @@ class Form(Protocol):
 class PaymentForm:
     """A line is a transfer. Without an id column, its id is `run` plus its line number.
 
-    own_currencies: units unknown to ISO 4217 that are not typos.
+    own_currencies: units unknown to ISO 4217 that are not typos; None if none is. exponents: as in PayOptions.
     paid_id: finds the id of a line that an earlier version of the file has paid.
+    make_id: gives ids instead of `run`, also to lines whose id is empty. made_ids: lines so far that gave no id.
     """
 
     run: str
-    own_currencies: Collection[str] = ()
+    own_currencies: Collection[str] | None = ()
     paid_id: PaidId | None = None
+    exponents: Mapping[str, int] = field(default_factory=dict)
+    make_id: MakeId | None = None
+    made_ids: int = 0
     noun: str = "payments"
     required: tuple[str, ...] = ("debit_account", "credit_account", "amount", "currency")
     optional: tuple[str, ...] = ("id", "code", "reference", "pending", "timeout_s")
@@ -170,6 +177,8 @@ class PaymentForm:
         invalid = CreateTransferResult
         debit_account, credit_account = fields["debit_account"].strip(), fields["credit_account"].strip()
         given_id = fields.get("id")
+        if self.make_id and given_id is not None and not given_id.strip():
+            given_id = None
         payment_id = f"{self.run}:{line}" if given_id is None else given_id.strip()
         if given_id is not None:
             check_id("id", payment_id, invalid.ID_INVALID)
@@ -178,7 +187,7 @@ class PaymentForm:
         if debit_account == credit_account:
             refuse(invalid.ACCOUNTS_MUST_BE_DIFFERENT, f"debit_account and credit_account are both {debit_account!r}")
         currency = read_currency(fields["currency"], self.own_currencies)
-        amount = read_amount(fields["amount"], currency, invalid.AMOUNT_INVALID)
+        amount = read_amount(fields["amount"], currency, self.exponents, invalid.AMOUNT_INVALID)
         flags, timeout_s = _pending(fields)
         code = read_code(fields.get("code", ""), invalid.CODE_INVALID)
         reference = check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID)
@@ -193,6 +202,10 @@ class PaymentForm:
             currency=currency,
             timeout_s=timeout_s,
         )
+        if given_id is None:
+            self.made_ids += 1
+            if self.make_id:
+                payment = replace(payment, id=self.make_id(payment))
         paid_id = self.paid_id(line, payment) if self.paid_id else None
         return replace(payment, id=paid_id) if paid_id else payment
 
@@ -218,7 +231,9 @@ class PaymentForm:
 class AccountForm:
     """A line is an account. It has its own id, so running the file again opens nothing twice."""
 
-    own_currencies: Collection[str] = ()
+    own_currencies: Collection[str] | None = ()
+    exponents: Mapping[str, int] = field(default_factory=dict)
+    made_ids: int = 0
     noun: str = "accounts"
     required: tuple[str, ...] = ("id", "currency")
     optional: tuple[str, ...] = ("code", "reference", "flags", "overdraft_limit")
@@ -232,13 +247,14 @@ class AccountForm:
         currency = read_currency(fields["currency"], self.own_currencies)
         limit = fields.get("overdraft_limit", "").strip()
         result = invalid.OVERDRAFT_LIMIT_INVALID
+        limit_minor = read_amount(limit, currency, self.exponents, result, column="overdraft_limit") if limit else 0
         return Account(
             id=account_id,
             currency=currency,
             code=read_code(fields.get("code", ""), invalid.CODE_INVALID),
             flags=_account_flags(fields.get("flags", "")),
             reference=check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID),
-            overdraft_limit=read_amount(limit, currency, result, column="overdraft_limit") if limit else 0,
+            overdraft_limit=limit_minor,
         )
 
     def why(self, number: int) -> "Why":
@@ -256,15 +272,15 @@ def check_id(column: str, found: str, result: Result) -> None:
         refuse(result, f"{column} {why}: expected 1-{ID_LENGTH_MAX} printable ASCII characters without space")
 
 
-def read_currency(text: str, own_currencies: Collection[str]) -> str:
-    """own_currencies: as declared by the operator; any other that ISO 4217 does not know is a typo."""
+def read_currency(text: str, own_currencies: Collection[str] | None) -> str:
+    """own_currencies: as declared by the operator; any other that ISO 4217 does not know is a typo. None: any."""
     currency = text.strip()
     if _CURRENCY.fullmatch(currency) is None:
         known = currency.upper() if currency.upper() in money.EXPONENTS else "EUR"
         found = repr(currency[:40]) if currency else "empty"
         expected = f"1-{CURRENCY_LENGTH_MAX} of A-Z 0-9 . _ -, like {known}"
         refuse(CreateAccountResult.CURRENCY_INVALID, f"currency is {found}: expected {expected}")
-    if currency not in own_currencies:
+    if own_currencies is not None and currency not in own_currencies:
         try:
             money.check_listed(
                 currency, otherwise=f"If it is your own unit, counted in whole numbers: --own-currency {currency}"
@@ -274,9 +290,11 @@ def read_currency(text: str, own_currencies: Collection[str]) -> str:
     return currency
 
 
-def read_amount(text: str, currency: str, result: Result, *, column: str = "amount") -> int:
+def read_amount(
+    text: str, currency: str, exponents: Mapping[str, int], result: Result, *, column: str = "amount"
+) -> int:
     try:
-        return money.parse(text.strip(), currency)
+        return money.parse(text.strip(), currency, exponent=exponents.get(currency))
     except money.AmountError as error:
         refuse(result, f"{column}: {error}")
 

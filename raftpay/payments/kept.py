@@ -50,10 +50,11 @@ class Copy:
         _close(self.file)
 
 
-def copy_file(path: Path, folder: Path) -> Copy:
+def copy_file(path: Path, folder: Path, *, is_lenient: bool = False) -> Copy:
     """Read the whole file. folder: for the unnamed copy; if it is not writable, the system's temporary folder is used.
 
     Raises ConfigError if the file cannot be read, is being written, or does not end with a line break, as if truncated.
+    is_lenient: the last is no error.
     """
     with _open_file(path) as source:
         before = os.fstat(source.fileno())
@@ -74,6 +75,8 @@ def copy_file(path: Path, folder: Path) -> Copy:
         problem = ""
         if (before.st_size, before.st_mtime_ns) != (after.st_size, after.st_mtime_ns) or size != after.st_size:
             problem = "is being written to: run the command again when it is complete"
+        elif last != b"\n" and is_lenient:
+            lines += 1
         elif last != b"\n":
             problem = (
                 f"may be truncated: line {lines + 1} has no line break at its end. If the file is complete, add one"
@@ -102,12 +105,16 @@ def _temporary(folder: Path) -> BinaryIO:
 
 
 class Checked:
-    """Checked batches, in the order of the file. They are written first, then read."""
+    """Checked batches, in the order of the file. They are written first, then read.
+
+    malformed: how many lines are. made_ids: how many gave no id.
+    """
 
     def __init__(self, noun: str, folder: Path) -> None:
         self._decoder = _DECODERS[noun]
         self._folder = folder
         self._file = _temporary(folder)
+        self.malformed = self.made_ids = 0
 
     def add(self, batch: Batch) -> None:
         """Raises ConfigError if there is no space."""

@@ -14,6 +14,8 @@ from raftpay.ledger.types import AMOUNT_MAX
 
 # Longer text is refused unread: the largest amount has 19 digits.
 TEXT_LENGTH_MAX: Final = 40
+# With more decimals one whole unit would not fit into an amount.
+EXPONENT_MAX: Final = 18
 
 _CODES_BY_EXPONENT: Final = {
     0: "BIF CLP DJF GNF ISK JPY KMF KRW PYG RWF UGX UYI VND VUV XAF XOF XPF",
@@ -37,6 +39,11 @@ def _pairs() -> Iterator[tuple[str, int]]:
 
 EXPONENTS: Final[dict[str, int]] = dict(_pairs())
 
+# In list one of ISO 4217, which gives them no minor unit: metals, bond market units, drawing rights, testing, none.
+_WITHOUT_EXPONENT: Final = frozenset(
+    ("XAG", "XAU", "XBA", "XBB", "XBC", "XBD", "XDR", "XPD", "XPT", "XSU", "XTS", "XUA", "XXX")
+)
+
 _PLAIN: Final = re.compile(r"([0-9]+)(?:\.([0-9]+))?", re.ASCII)
 
 
@@ -50,22 +57,27 @@ def exponent_of(currency: str) -> int:
 
 
 def check_listed(currency: str, *, otherwise: str) -> None:
-    """Raise AmountError for a code unknown to ISO 4217: a typo would be counted in whole units.
+    """Raise AmountError for a code to which ISO 4217 gives no exponent: a typo would be counted in whole units.
 
     otherwise: what to do if the code is intended, as the end of the message.
     """
     if currency in EXPONENTS:
         return
+    if currency in _WITHOUT_EXPONENT:
+        raise AmountError(
+            f"ISO 4217 gives {currency} no number of decimals, so raftpay does not assume one. {otherwise}"
+        )
     raise AmountError(f"{currency!r} is not an ISO 4217 currency code, such as EUR. {otherwise}")
 
 
-def parse(text: str, currency: str) -> int:
+def parse(text: str, currency: str, *, exponent: int | None = None) -> int:
     """Return the minor units of an amount: parse("12.34", "EUR") and parse("1234", "JPY") are both 1234.
 
     text: digits, and after a point at most as many decimals as the currency has ("12", "12.3", "12.34").
+    exponent: the number of decimals of a unit of one's own.
     Raises AmountError for anything else: signs, separators, rounding, spaces, or more than 2^63-1 minor units.
     """
-    places = exponent_of(currency)
+    places = exponent_of(currency) if exponent is None else exponent
     match = _PLAIN.fullmatch(text) if len(text) <= TEXT_LENGTH_MAX else None
     if match is None:
         raise AmountError(f"{_shown(text)} is not an amount in {currency}: {_hint(text)}{_expected(places)}")
@@ -75,14 +87,14 @@ def parse(text: str, currency: str) -> int:
         raise AmountError(f"{text!r} has {len(decimals)} decimal(s), {currency} has {allowed}: {_expected(places)}")
     amount = int(whole + decimals.ljust(places, "0"))
     if amount > AMOUNT_MAX:
-        most = format(AMOUNT_MAX, currency)
+        most = format(AMOUNT_MAX, currency, exponent=places)
         raise AmountError(f"{text!r} {currency} is more than one amount can hold, at most {most}")
     return amount
 
 
-def format(amount: int, currency: str) -> str:
+def format(amount: int, currency: str, *, exponent: int | None = None) -> str:
     """Return minor units as text with all decimals of the currency, "12.34"; differences may be negative, "-0.05"."""
-    places = exponent_of(currency)
+    places = exponent_of(currency) if exponent is None else exponent
     digits = str(abs(amount)).rjust(places + 1, "0")
     sign = "-" if amount < 0 else ""
     if places == 0:

@@ -5,26 +5,32 @@ half-written file, a file that is already paid, another version of a paid one.
 """
 
 import asyncio
-import datetime
-from collections.abc import Iterable, Sequence
+import shlex
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, OutcomeUnknown
 from raftpay.ledger import Transfer
+from raftpay.payments.adopting import Adoption, Read, Trace
 from raftpay.payments.choice import Choice, Version, choose
+from raftpay.payments.derived import DerivedIds
 from raftpay.payments.earlier import Difference, Earlier, Marks
-from raftpay.payments.forms import AccountForm, Form, PaidId, PaymentForm
+from raftpay.payments.forms import AccountForm, Form, MakeId, PaidId, PaymentForm
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.kept import Checked, Copy, copy_file
 from raftpay.payments.lines import Batch, Sheet
 from raftpay.payments.options import Noun, PayOptions
-from raftpay.payments.register import Register, Run
+from raftpay.payments.register import Register, Run, moment, recorded_name
 from raftpay.payments.summary import Summary
 
 # How often another command may be first to start a version of the same file.
 _RACES_MAX: Final = 20
+
+
+class _MalformedError(ConfigError):
+    """Some lines are malformed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,22 +59,30 @@ def sheet_of(copy: Copy, options: PayOptions, form: Form) -> Sheet:
     )
 
 
-def form_of(options: PayOptions, run: str = "", paid_id: PaidId | None = None) -> Form:
+def form_of(options: PayOptions, run: str = "", paid_id: PaidId | None = None, make_id: MakeId | None = None) -> Form:
+    own_currencies = None if options.is_lenient else {*options.own_currencies, *options.exponents}
     if options.noun is Noun.ACCOUNTS:
-        return AccountForm(options.own_currencies)
-    return PaymentForm(run, options.own_currencies, paid_id)
+        return AccountForm(own_currencies, options.exponents)
+    if options.is_lenient and not run:
+        # The file is only checked, and its ids may be empty.
+        make_id = DerivedIds("").id_of
+    return PaymentForm(run, own_currencies, paid_id, options.exponents, make_id)
 
 
-async def open_file(options: PayOptions, client: AsyncClient) -> Opened:
+def copy_of(options: PayOptions) -> Copy:
+    return copy_file(options.path, options.report_path.parent, is_lenient=options.is_lenient)
+
+
+async def open_file(options: PayOptions, client: AsyncClient, on_notice: Callable[[str], None]) -> Opened:
     """Read, check and store the whole file, and record in the ledger that its run begins.
 
     Raises ConfigError if a person has to act first, OutcomeUnknown if no majority answers: nothing was sent then, but
     an earlier run may have paid some or all of it.
     """
-    with copy_file(options.path, options.report_path.parent) as copy:
+    with copy_of(options) as copy:
         if options.noun is Noun.ACCOUNTS:
             return Opened(await _check(copy, options, form_of(options)), copy.size)
-        return await _Payments(options, client, copy).open()
+        return await _Payments(options, client, copy, on_notice).open()
 
 
 async def _check(copy: Copy, options: PayOptions, form: Form) -> Checked:
@@ -86,7 +100,7 @@ async def _check(copy: Copy, options: PayOptions, form: Form) -> Checked:
         if malformed.rejected and not options.skips_malformed:
             first = malformed.first_rejections[0]
             lines = "1 malformed line" if malformed.rejected == 1 else f"{malformed.rejected:,} malformed lines"
-            raise ConfigError(
+            raise _MalformedError(
                 f"{options.path} has {lines}, and nothing was sent. The first is line "
                 f"{first.line}: {first.reason}. `--check` lists them; --skip-malformed sends the others"
             )
@@ -95,6 +109,7 @@ async def _check(copy: Copy, options: PayOptions, form: Form) -> Checked:
     except BaseException:
         checked.close()
         raise
+    checked.malformed, checked.made_ids = malformed.rejected, form.made_ids
     return checked
 
 
@@ -114,8 +129,10 @@ def refuse_repeated(batches: Iterable[Batch], options: PayOptions) -> None:
 class _Payments:
     """Finds out what a file of payments is, and opens it."""
 
-    def __init__(self, options: PayOptions, client: AsyncClient, copy: Copy) -> None:
+    def __init__(self, options: PayOptions, client: AsyncClient, copy: Copy, on_notice: Callable[[str], None]) -> None:
         self._options = options
+        self._run_name = recorded_name(options.run)
+        self._on_notice = on_notice
         self._client = client
         self._copy = copy
         has_ids = sheet_of(copy, options, form_of(options)).has_ids
@@ -129,6 +146,9 @@ class _Payments:
         # What earlier versions have paid, while the lines are compared with it.
         self._earlier: Earlier | None = None
         self._register = Register(client, content=copy.content, name=name)
+        self._adoption = Adoption(options, client, self._register, has_ids=has_ids)
+        # What release a4edf80 has paid of these lines, if a person has to say whether that was this file.
+        self._doubt: Trace | None = None
 
     async def open(self) -> Opened:
         opened: Opened | None = None
@@ -144,9 +164,11 @@ class _Payments:
                     checked.close()
 
     async def _try_open(self) -> Opened | None:
-        """None if another command was first to start something else: then choose again."""
+        """None if a run was adopted, or another command was first to start something else: then choose again."""
         self._history = await self._register.runs()
-        found = choose(self._history, self._version, run_name=self._options.run)
+        found = choose(self._history, self._version, run_name=self._run_name)
+        if await self._adopts_twin(found.run):
+            return None
         is_resumed = found.run.begun_at > 0
         if is_resumed:
             await self._register.resume(found.run)
@@ -154,24 +176,35 @@ class _Payments:
         if choice is None:
             return None
         run, earlier = choice.run, choice.earlier
-        if run.is_over:
+        if run.is_over and not self._options.is_lenient:
             return Opened(Checked(Noun.PAYMENTS, self._options.report_path.parent), 0, run)
         if is_resumed or earlier:
             difference = await self._compare(choice, is_final=True)
             if difference.gone and difference.unpaid:
                 # An earlier version has paid a line since the person was asked.
                 self._check_answer(earlier, difference)
-        since = (earlier[0] if earlier else run).begun_at if run.has_ids else 0
+        since = (earlier[0] if earlier else run).since if run.has_ids else 0
         return Opened(self._checked[-1], self._copy.size, run, since, is_resumed)
 
     async def _begin(self, choice: Choice) -> Choice | None:
-        """Check everything, and record that the run begins. None if another command was first."""
-        difference = await self._compare(choice, is_final=False)
+        """Check everything, and record that the run begins. None: as for `_try_open`."""
+        try:
+            difference = await self._compare(choice, is_final=False)
+        except _MalformedError:
+            # Release a4edf80 paid lines whose id is empty. With an id filled in they would be paid again.
+            if self._version.has_ids and await self._adopts(choice, Difference(), self._read_leniently):
+                return None
+            raise
+        checked = self._checked[-1]
+        if checked.malformed or checked.made_ids or self._options.is_lenient:
+            read = self._read_leniently if checked.malformed else lambda: checked
+            if await self._adopts(choice, difference, read):
+                return None
         run, earlier = choice.run, choice.earlier
         like: Sequence[Run] = ()
         if not run.has_ids:
             like = await self._register.runs_like(self._marks)
-            other = choose(like, self._version, run_name=self._options.run)
+            other = choose(like, self._version, run_name=self._run_name)
             if other.run.begun_at:
                 # By another command, since the history was read.
                 return None
@@ -183,7 +216,7 @@ class _Payments:
             earlier
             and earlier[-1].has_ids
             and difference.has_new_ids
-            and not (difference.is_repeated and await self._register.is_recent(earlier[-1]))
+            and not (difference.is_repeated and await self._register.is_recent(earlier[-1].begun_at))
         ):
             # New payments: nothing is in doubt.
             run, earlier = replace(run, base=run.number), ()
@@ -195,6 +228,50 @@ class _Payments:
             await self._register.note_ids(run, (event.id for batch in self._checked[-1] for event in batch.events))
         begun = await self._register.begin(run)
         return Choice(begun, earlier) if begun else None
+
+    async def _adopts(self, choice: Choice, difference: Difference, read: Read) -> bool:
+        """If release a4edf80 began the file, record the run as its continuation. Raises ConfigError to ask a person."""
+        trace = await self._adoption.find(read)
+        if trace is None:
+            return False
+        if difference.paid and not self._version.has_ids:
+            if not all(run.adopted for run in choice.earlier):
+                # Some lines were paid with other ids, and the derived ones would pay them again.
+                is_known = any(map(self._adoption.is_own, choice.earlier))
+                self._doubt = trace if trace.paid and not is_known else None
+                return False
+            if trace.paid <= difference.paid and not self._options.is_lenient:
+                # The register knows these payments, and comparing versions also shows lines that were altered.
+                return False
+        await self._adoption.check(trace, choice.run)
+        if not self._version.has_ids:
+            # Has the marks recorded with the run.
+            await self._register.runs_like(self._marks)
+        await self._adopt(trace, choice.run, read)
+        return True
+
+    async def _adopts_twin(self, run: Run) -> bool:
+        """To release a4edf80 the same bytes under two names were two files. It may have begun this one, too."""
+        is_lenient = self._options.is_lenient
+        if not run.adopted or self._adoption.is_own(run) or not (run.through_at or is_lenient):
+            return False
+        trace = await self._adoption.find(self._read_leniently)
+        if trace is None or not (is_lenient or (trace.unsent and self._adoption.was_interrupted(trace))):
+            return False
+        version, number = self._version, len(self._history) + 1
+        twin = Run(run.history, number, run.content, run.lines, run.has_ids, number, self._run_name, version.name)
+        await self._adopt(trace, twin, self._read_leniently)
+        return True
+
+    async def _adopt(self, trace: Trace, run: Run, read: Read) -> None:
+        await self._adoption.adopt(trace, run, read)
+        if trace.paid:
+            self._on_notice(f"{trace.sentence}. They are not paid again")
+
+    def _read_leniently(self) -> Sheet:
+        """The lines that release a4edf80 would have sent."""
+        form = PaymentForm("", None, exponents=self._options.exponents, make_id=lambda _: "")
+        return sheet_of(self._copy, self._options, form)
 
     def _check_new(self, *, repeats: bool) -> None:
         """Raises ConfigError if an option says what the payments are, and the register contradicts it.
@@ -235,7 +312,7 @@ class _Payments:
                 "an earlier version of this file had ids, and this one does not, so nobody can tell which payments "
                 "have been made. Put the id column back; nothing was sent"
             )
-        paid = self._earlier = Earlier(has_ids=self._version.has_ids)
+        paid = self._earlier = Earlier(self._options.exponents, has_ids=self._version.has_ids)
         try:
             await paid.read(
                 self._client, self._register, choice.earlier, deadline_s=self._options.patience_s, is_final=is_final
@@ -249,7 +326,9 @@ class _Payments:
         return await self._compare(choice, is_final=True)
 
     async def _lines(self, run: Run) -> Checked:
-        checked = await _check(self._copy, self._options, form_of(self._options, run.prefix, self._paid_id))
+        name = self._adoption.name_of(run)
+        make_id = None if name is None else DerivedIds(name).id_of
+        checked = await _check(self._copy, self._options, form_of(self._options, run.prefix, self._paid_id, make_id))
         self._checked.append(checked)
         return checked
 
@@ -277,6 +356,9 @@ class _Payments:
             f"{unpaid:,}; made, but no longer in the file: {gone:,}.",
             *(f"  {text}" for text in difference.shown),
         ]
+        if self._doubt is not None:
+            option = shlex.join(["--run", self._doubt.name])
+            parts.append(f"{self._doubt.sentence}. If that was this file: {option} pays only what it left.")
         if gone and unpaid:
             parts.append(
                 "If it is the same file, corrected: only you can tell which of its lines stand for payments that were "
@@ -299,8 +381,3 @@ class _Payments:
         )
         parts.append(f"Only if all of these are new payments, such as next month's: {how}.")
         return "\n".join(parts)
-
-
-def moment(time_ns: int) -> str:
-    """Ledger time as UTC, to the second."""
-    return f"{datetime.datetime.fromtimestamp(time_ns // 1_000_000_000, tz=datetime.UTC):%Y-%m-%d %H:%M:%S}Z"

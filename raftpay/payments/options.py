@@ -1,7 +1,7 @@
 """The options of a run."""
 
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
@@ -10,7 +10,6 @@ from raftpay.errors import ConfigError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.payments import money
 from raftpay.payments.crew import WORKERS_MAX
-from raftpay.payments.register import RUN_NAME_MAX
 
 BATCH_DEFAULT: Final = 1000
 PATIENCE_DEFAULT_S: Final = 60.0
@@ -35,6 +34,9 @@ class PayOptions:
     report: where refused lines are written; None for NAME.rejected.csv beside NAME.csv.
     own_currencies: units unknown to ISO 4217 that are not typos; their amounts are whole numbers.
     skips_malformed: send the other lines even if some are malformed. may_ignore_columns: ignore unknown columns.
+    exponents: units of your own that have decimals, with their number, such as {"BTC": 8}.
+    is_run_empty: `run` was given, as "". is_lenient: read the file as `raftpay.ops.pay` does. Both serve programs
+        written for release a4edf80.
     """
 
     path: Path
@@ -52,6 +54,14 @@ class PayOptions:
     skips_malformed: bool = False
     may_ignore_columns: bool = False
     certificate: Path | None = None
+    exponents: Mapping[str, int] = field(default_factory=dict, hash=False)
+    is_run_empty: bool = False
+    is_lenient: bool = False
+
+    @property
+    def run_name(self) -> str:
+        """The name of the run, or else of the file."""
+        return self.run if self.run or self.is_run_empty else self.path.name
 
     @property
     def report_path(self) -> Path:
@@ -66,8 +76,13 @@ class PayOptions:
             raise ConfigError(f"workers is {self.workers}: expected 1 to {WORKERS_MAX}")
         if not (self.deadline_s > 0 and self.patience_s > 0):
             raise ConfigError(f"deadline {self.deadline_s} s and patience {self.patience_s} s must be above 0")
-        if len(self.run) > RUN_NAME_MAX or not self.run.isprintable() or "/" in self.run:
-            raise ConfigError(f"run is {self.run[:80]!r}: expected at most {RUN_NAME_MAX} characters, without /")
+        for code, places in self.exponents.items():
+            if not 0 <= places <= money.EXPONENT_MAX:
+                raise ConfigError(f"the exponent of {code} is {places}: expected 0 to {money.EXPONENT_MAX}")
+            if money.EXPONENTS.get(code, places) != places:
+                raise ConfigError(
+                    f"ISO 4217 gives {code} {money.EXPONENTS[code]} decimals, not {places}: leave out its exponent"
+                )
         for code in self.own_currencies:
             if code in money.EXPONENTS:
                 raise ConfigError(

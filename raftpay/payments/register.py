@@ -7,16 +7,18 @@ A record is a transfer of amount 0 between two accounts reserved for this; `raft
 The runs of one file are its history, named by the digest of its first version:
 
     file:CONTENT, name:NAME     -> HISTORY       which history a file belongs to, by its bytes or else by its name
-    run:HISTORY:1, 2, 3 …       -> CONTENT LINES HAS_IDS BASE NAME/FILE, see Run
+    run:HISTORY:1, 2, 3 …       -> CONTENT LINES HAS_IDS[:ADOPTED] BASE NAME/FILE, see Run
     through:HISTORY:N                            every line of that run was answered: paid or refused
     done:HISTORY:N               -> [pending]    every line of it is paid, or reserved if it says so
     ids:CONTENT:1, 2, 3 …       -> ID ID …       the ids that a file gives its payments, recorded before its run
+    ids:CONTENT:ADOPTED:1, 2 …   -> ID ID …       the same for a run that was adopted, see adopting.py
     like:DAY:PAYMENT             -> HISTORY      a payment by which an altered copy is recognised, see Marks
 
 A ledger accepts an id only once, so if two commands start different versions at the same time, one comes second and
 notices.
 """
 
+import datetime
 import unicodedata
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -58,6 +60,7 @@ class Run:
     name: the value of --run, or "". file: the name of the file.
     begun_at, through_at, done_at: ledger time, 0 for not yet. has_refused: some of its payments were refused.
     has_pending: some of them are reservations, which may have expired since it was done.
+    adopted: if it continues the work of release a4edf80, the key of the name that its ids are derived from; else "".
     """
 
     history: str
@@ -73,6 +76,7 @@ class Run:
     done_at: int = 0
     has_refused: bool = False
     has_pending: bool = False
+    adopted: str = ""
 
     @property
     def is_over(self) -> bool:
@@ -85,15 +89,41 @@ class Run:
         return f"{self.history}:{self.number}"
 
     @property
+    def since(self) -> int:
+        """Ledger time before which no payment belongs to it, whatever its id."""
+        return 0 if self.adopted else self.begun_at
+
+    @property
+    def ids_prefix(self) -> str:
+        """The start of the ids of the records that list its payments."""
+        return f"ids:{self.content}:{self.adopted}" if self.adopted else f"ids:{self.content}"
+
+    @property
     def text(self) -> str:
         """The run as recorded in the register."""
-        return f"{self.content} {self.lines} {int(self.has_ids)} {self.base} {self.name}/{self.file[:_FILE_NAME_MAX]}"
+        ids = f"{self.has_ids:d}:{self.adopted}" if self.adopted else f"{self.has_ids:d}"
+        return f"{self.content} {self.lines} {ids} {self.base} {self.name}/{self.file[:_FILE_NAME_MAX]}"
+
+
+def recorded_name(run_name: str) -> str:
+    """The value of --run in a form that fits into a record."""
+    if len(run_name) <= RUN_NAME_MAX and run_name.isprintable() and "/" not in run_name:
+        return run_name
+    whole = unicodedata.normalize("NFC", run_name).encode(errors="backslashreplace").decode()
+    start = "".join(each if each.isprintable() and each != "/" else "_" for each in whole[: RUN_NAME_MAX - 13])
+    return f"{start}~{digest(whole)[:12]}"
+
+
+def moment(time_ns: int) -> str:
+    """Ledger time as UTC, to the second."""
+    return f"{datetime.datetime.fromtimestamp(time_ns // 1_000_000_000, tz=datetime.UTC):%Y-%m-%d %H:%M:%S}Z"
 
 
 def _run(
     history: str, number: int, begun: TransferRecord, through: TransferRecord | None, done: TransferRecord | None
 ) -> Run:
-    content, lines, has_ids, base, names = begun.reference.split(" ", 4)
+    content, lines, ids, base, names = begun.reference.split(" ", 4)
+    has_ids, _, adopted = ids.partition(":")
     name, _, file = names.partition("/")
     return Run(
         history,
@@ -109,6 +139,7 @@ def _run(
         done_at=done.timestamp if done else 0,
         has_refused=through is not None and through.reference == _REFUSED and done is None,
         has_pending=done is not None and done.reference == _PENDING,
+        adopted=adopted,
     )
 
 
@@ -176,10 +207,10 @@ class Register:
         own = [pointer for pointer in pointers if pointer.startswith(f"like:{today}:")]
         return await self._runs_at(pointers, own)
 
-    async def is_recent(self, run: Run) -> bool:
-        """Whether the run is so recent that making the same payments again may be a mistake."""
+    async def is_recent(self, time_ns: int) -> bool:
+        """Whether payments of that time are so recent that the same ones are hardly new payments."""
         await self._open_accounts()
-        return self._now_ns - run.begun_at < _DAYS * _DAY_NS
+        return self._now_ns - time_ns < _DAYS * _DAY_NS
 
     def is_under_way(self, run: Run) -> bool:
         """Whether somebody may still be working on the run, so that new payments beside it would be a mistake.
@@ -227,19 +258,19 @@ class Register:
     async def note_ids(self, run: Run, ids: Iterable[str]) -> None:
         """Record the ids that a file gives its payments, to compare a later version with them."""
         await self._open_accounts()
-        notes = (note(f"ids:{run.content}:{number}", text) for number, text in enumerate(_packed(ids), 1))
+        notes = (note(f"{run.ids_prefix}:{number}", text) for number, text in enumerate(_packed(ids), 1))
         while some := list(islice(notes, ASKED_AT_A_TIME)):
             await self._write(some)
 
     async def ids(self, run: Run) -> AsyncIterator[list[str]]:
         """The ids of the run's payments, in the order of the file, some at a time."""
-        if not run.has_ids:
+        if not (run.has_ids or run.adopted):
             computed = (f"{run.prefix}:{line}" for line in range(2, run.lines + 1))
             while some := list(islice(computed, ASKED_AT_A_TIME)):
                 yield some
             return
         for first in count(1, _RUNS_ASKED):
-            found = await self._look([f"ids:{run.content}:{number}" for number in range(first, first + _RUNS_ASKED)])
+            found = await self._look([f"{run.ids_prefix}:{number}" for number in range(first, first + _RUNS_ASKED)])
             given = (each for record in found if record is not None for each in record.reference.split(" "))
             while some := list(islice(given, ASKED_AT_A_TIME)):
                 yield some

@@ -17,9 +17,8 @@ from raftpay.errors import ClientError, ConfigError, OutcomeUnknown
 from raftpay.ledger import Transfer
 from raftpay.payments.crew import TROUBLE_TOLD_EVERY_S, Crew, CrewOptions, Ending
 from raftpay.payments.ids import SeenIds
-from raftpay.payments.kept import copy_file
 from raftpay.payments.lines import Batch, Rejection
-from raftpay.payments.opening import Opened, form_of, open_file, refuse_repeated, sheet_of
+from raftpay.payments.opening import Opened, copy_of, form_of, open_file, refuse_repeated, sheet_of
 from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.register import Register, Run
 from raftpay.payments.report import Report
@@ -35,7 +34,7 @@ def check_file(options: PayOptions) -> Summary:
     """
     options.check()
     summary, form, seen = Summary(), form_of(options), SeenIds()
-    with copy_file(options.path, options.report_path.parent) as copy:
+    with copy_of(options) as copy:
         report = Report(options.report) if options.report else None
         sheet = sheet_of(copy, options, form)
         for batch in sheet:
@@ -155,7 +154,7 @@ class PayRun:
         async with AsyncClient(
             options.addresses, deadline_s=options.patience_s, certificate=options.certificate
         ) as client:
-            self._opening = asyncio.ensure_future(open_file(self._options, client))
+            self._opening = asyncio.ensure_future(open_file(self._options, client, self._on_notice))
             if self._is_stopping:
                 self._opening.cancel()
             try:
@@ -178,10 +177,11 @@ class PayRun:
 
     async def _pay(self, opened: Opened, client: AsyncClient) -> None:
         summary, run = self.summary, opened.run
+        summary.made_ids, is_lenient = opened.batches.made_ids, self._options.is_lenient
         if run is not None:
-            summary.file, summary.has_ids = run.file, run.has_ids
+            summary.file, summary.has_ids, summary.is_adopted = run.file, run.has_ids, bool(run.adopted)
             summary.begun_at, summary.done_at = run.begun_at, run.done_at
-            if run.is_over:
+            if run.is_over and not is_lenient:
                 summary.ending = "done_before"
                 # What was refused here may have been paid from another machine since.
                 self._close_report(is_whole=True)
@@ -193,7 +193,7 @@ class PayRun:
             # through before were not, unless refused or malformed ones have become payable since.
             was_through = run.done_at > 0 or (run.through_at > 0 and summary.rejected > 0)
             summary.is_repeat = was_through and not summary.created and not self._options.is_retry
-            if summary.ending == "done" and summary.is_repeat and not summary.rejected:
+            if summary.ending == "done" and summary.is_repeat and not (summary.rejected or is_lenient):
                 summary.ending = "done_before"
         if run is not None and summary.ending == "done":
             await self._finish(Register(client, content=run.content, name=run.file), run)

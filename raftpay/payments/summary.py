@@ -57,6 +57,7 @@ class Summary:
         otherwise 0; both are 0 for accounts. file: its name then. has_ids: the file gives its payments ids.
     is_repeat: every line had been answered before this run, which made no payment.
     report: where the rejected lines are, if there are any. report_trouble: why some are missing there, or "".
+    made_ids: lines that gave no id. is_adopted: release a4edf80 began the file, so it was paid before begun_at.
     """
 
     created: int = 0
@@ -79,6 +80,8 @@ class Summary:
     is_repeat: bool = False
     report: Path | None = None
     report_trouble: str = ""
+    made_ids: int = 0
+    is_adopted: bool = False
 
     @property
     def lines(self) -> int:

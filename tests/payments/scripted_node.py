@@ -4,6 +4,7 @@ The script says for each request, by its number, what shall befall it. Everythin
 """
 
 import asyncio
+import re
 import threading
 import time
 from collections.abc import Callable
@@ -31,6 +32,8 @@ WAIT_S = 20.0
 
 # What is in each request by which `pay` writes or reads its notes.
 _NOTES = (FILES.encode(), b"file:", b"run:", b"done:", b"like:")
+# And in those by which it looks for payments of release a4edf80.
+_DERIVED = re.compile(rb"-8[0-9a-f]{3}-[89ab][0-9a-f]{3}-")
 _LOOKUP = msgspec.msgpack.Decoder(tuple[list[str], str])
 _PARAMS = msgspec.msgpack.Decoder(list[bytes])
 _ACCOUNTS = msgspec.msgpack.Decoder(list[Account])
@@ -165,7 +168,8 @@ class ScriptedNode:
 
     def _fate(self, request: RpcRequest) -> Fate:
         params = bytes(request.params)
-        if not self.are_notes_scripted and any(word in params for word in _NOTES):
+        is_search = request.method == "lookup_transfers" and _DERIVED.search(params)
+        if not self.are_notes_scripted and (is_search or any(word in params for word in _NOTES)):
             return Fate.ANSWER
         self._note(requests=1)
         return self.script(self.requests)
