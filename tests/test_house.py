@@ -21,6 +21,7 @@ FLOORS = {
     "log": 0,
     "addresses": 0,
     "zstd": 0,
+    "times": 0,
     "ledger": 0,
     "native": 0,
     "storage": 1,

@@ -9,7 +9,7 @@ from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import collect, open_client
 from raftpay_cli.output import emit, say, second, table
-from raftpay_cli.periods import period
+from raftpay_cli.periods import period, period_options
 from raftpay_cli.settings import Settings
 
 
@@ -22,8 +22,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 @click.command(cls=Command)
-@click.option("--from", "begin", metavar="DATE", help="The first day, or an instant; inclusive. ISO 8601, UTC.")
-@click.option("--to", "end", metavar="DATE", help="The last day, inclusive; or an instant, exclusive. ISO 8601, UTC.")
+@period_options
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @pass_settings
 def audit(settings: Settings, begin: str | None, end: str | None, limit: int) -> int:

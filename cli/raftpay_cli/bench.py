@@ -19,7 +19,7 @@ from raftpay.ops.bench.loads import LOADS, PAYERS, Load, Place, run_load
 from raftpay.ops.bench.result import FORMAT_VERSION, Result
 from raftpay.ops.picture.latency import Row, render_latencies
 from raftpay_cli.bench_tables import comparison_tables, result_tables
-from raftpay_cli.command import ShortGroup, pass_settings
+from raftpay_cli.command import Duration, ShortGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.interrupts import stopping
 from raftpay_cli.output import emit, is_wanted, say
@@ -54,7 +54,7 @@ def bench() -> None:
 
 @bench.command("run")
 @click.argument("loads", nargs=-1, type=click.Choice(list(LOADS)), metavar="[LOAD…]")
-@click.option("--seconds", type=click.FloatRange(0.1, 86_400), default=10.0, show_default=True, help="For each load.")
+@click.option("--seconds", type=Duration(0.1, 86_400), default=10.0, show_default=True, help="For each load.")
 @click.option("--accounts", type=click.IntRange(2, 1_000_000), default=10_000, show_default=True, help="How many.")
 @click.option(
     "--batch",

@@ -5,6 +5,7 @@ command receives with `@pass_settings`. No command lives here.
 """
 
 import difflib
+import math
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,6 +15,17 @@ import click
 from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, Settings
 
 pass_settings = click.make_pass_decorator(Settings, ensure=True)
+
+
+class Duration(click.FloatRange):
+    """A length of time in the unit that its option names. Click's own range lets "nan" through."""
+
+    # Any: click's own signature.
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        number = float(super().convert(value, param, ctx))
+        if math.isnan(number):
+            self.fail(f"{value!r} is not a number", param, ctx)
+        return number
 
 
 def _setter(field: str) -> Callable[[click.Context, click.Parameter, Any], None]:
@@ -57,7 +69,7 @@ def global_options() -> list[click.Parameter]:
         ),
         click.Option(
             ["--deadline"],
-            type=click.FloatRange(min=0, max=DEADLINE_MAX_S, min_open=True),
+            type=Duration(min=0, max=DEADLINE_MAX_S, min_open=True),
             metavar="SECONDS",
             expose_value=False,
             callback=_setter("deadline_s"),

@@ -36,7 +36,7 @@ from raftpay.ops.members import ClusterView, view_cluster
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
 from raftpay_cli.backup import identity_option
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import Duration, Group, pass_settings
 from raftpay_cli.demo import interrupted_by_signals
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, facts, say, table, word
@@ -110,7 +110,7 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str | No
 
 
 @drill.command(epilog="\b\nKinds of faults:\n" + "\n".join(f"{kind:<9} {meaning}" for kind, meaning in KINDS.items()))
-@click.option("--minutes", type=click.FloatRange(min=0), default=10.0, metavar="N", help="How long.  [default: 10]")
+@click.option("--minutes", type=Duration(min=0), default=10.0, metavar="N", help="How long.  [default: 10]")
 @click.option(
     "--kinds", callback=_kinds, metavar="KIND,…", help="The faults.  [default: all that this machine permits]"
 )

@@ -14,7 +14,7 @@ from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import balance, collect, flag_names, not_found, open_client, record_value
 from raftpay_cli.output import emit, say, second, table
-from raftpay_cli.periods import period
+from raftpay_cli.periods import period, period_options
 from raftpay_cli.settings import Settings
 
 HISTORY_LIMIT: Final = 50
@@ -26,8 +26,7 @@ Line = tuple[BalanceRecord, TransferRecord | None]
 
 @click.command(cls=Command)
 @click.argument("account_id", metavar="ACCOUNT")
-@click.option("--from", "begin", metavar="DATE", help="The first day, or an instant; inclusive. ISO 8601, UTC.")
-@click.option("--to", "end", metavar="DATE", help="The last day, inclusive; or an instant, exclusive. ISO 8601, UTC.")
+@period_options
 @click.option("--code", type=click.IntRange(0, 65535), help="Only transfers with this code.")
 @click.option("--direction", type=click.Choice(["debit", "credit"]), help="Only money going out, or coming in.")
 @click.option("--oldest-first", is_flag=True, help="Show the oldest transfers first.")

@@ -15,7 +15,7 @@ from raftpay.errors import ConfigError
 from raftpay.payments import Noun, PayOptions, PayRun, Summary, check_file, money
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.command import Command, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.interrupts import stopping
 from raftpay_cli.output import emit, say
@@ -38,7 +38,7 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
         click.option("--batch", type=int, default=BATCH_DEFAULT, show_default=True, help="Lines per request."),
         click.option(
             "--patience",
-            type=click.FloatRange(min=0, min_open=True),
+            type=Duration(min=0, min_open=True),
             default=PATIENCE_DEFAULT_S,
             show_default=True,
             metavar="SECONDS",

@@ -15,7 +15,7 @@ from raftpay.sim.counts import Counts
 from raftpay.sim.faults import IMPOSSIBLE, KINDS, ROLES
 from raftpay.sim.run import Outcome, Plan, check_kinds, shrink, simulate
 from raftpay.sim.search import Tally, cores, search, soak
-from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.command import Command, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, facts, say, table
 from raftpay_cli.settings import Settings
@@ -47,9 +47,7 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> 
 @click.option(
     "--seeds", type=click.IntRange(min=1), default=1, metavar="COUNT", help="Run this many seeds. [default: 1]"
 )
-@click.option(
-    "--for", "seconds", type=click.FloatRange(min=0), metavar="SECONDS", help="Run seeds for this long instead."
-)
+@click.option("--for", "seconds", type=Duration(min=0), metavar="SECONDS", help="Run seeds for this long instead.")
 @click.option("--jobs", type=click.IntRange(min=1), metavar="COUNT", help="With --for: processes. [default: all cores]")
 @click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster. [default: 3]")
 @click.option("--requests", type=click.IntRange(min=1), default=300, help="Requests in each run. [default: 300]")

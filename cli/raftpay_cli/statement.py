@@ -17,7 +17,7 @@ from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, record_value
 from raftpay_cli.output import json_text, second
-from raftpay_cli.periods import period
+from raftpay_cli.periods import period, period_options
 from raftpay_cli.root import complain
 from raftpay_cli.settings import Settings
 from raftpay_cli.streams import printable, problem_with
@@ -30,8 +30,7 @@ _KINDS: Final = {TransferFlag.POST_PENDING: "post", TransferFlag.REVERSAL: "reve
 
 @click.command(cls=Command)
 @click.argument("account_id", metavar="ACCOUNT")
-@click.option("--from", "begin", metavar="DATE", help="The first day, or an instant; inclusive. ISO 8601, UTC.")
-@click.option("--to", "end", metavar="DATE", help="The last day, inclusive; or an instant, exclusive. ISO 8601, UTC.")
+@period_options
 @pass_settings
 def statement(settings: Settings, account_id: str, begin: str | None, end: str | None) -> int:
     """Print a statement of ACCOUNT: opening balance, each transfer that moved money, totals, closing balance.

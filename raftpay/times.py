@@ -1,0 +1,77 @@
+"""Reads the times that people type, for every command and for SQL. A text means one instant, or is refused.
+
+`datetime.fromisoformat` alone will not do: it takes any character between date and time, so that 2026-01-31+08:00 is
+eight in the morning; it reads 12.5 as half a second after noon; and it drops nanoseconds.
+"""
+
+import re
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from typing import Final, NamedTuple
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_FORM: Final = re.compile(
+    r"(?P<day>\d{4}-\d\d-\d\d|\d{8}|(?P<week>\d{4}-?W\d\d)(?P<weekday>-?\d)?)"
+    r"(?:[Tt _](?P<clock>\d\d(?::\d\d){0,2}|\d{4}|\d{6})(?:[.,](?P<fraction>\d{1,9}))?)?"
+    r"(?: ?(?P<utc>[Zz]|UTC)| ?(?P<offset>[+-]\d\d(?::?[0-5]\d)?)| (?P<zone>[A-Za-z]+(?:/[A-Za-z_-]+)+))?",
+    re.ASCII,
+)
+_EXAMPLES: Final = "2026-01-31, 2026-01-31T12:00:00 (UTC), 2026-01-31T12:00:00+01:00 or '2026-01-31 12:00 Europe/Paris'"
+
+
+class Time(NamedTuple):
+    """Nanoseconds since the epoch. A date lasts from `start` to before `end`; an instant has both equal."""
+
+    start: int
+    end: int
+
+
+def parse_time(text: str) -> Time:
+    """Reads an ISO 8601 date, with or without a time of day and a zone. Without a zone it is UTC.
+
+    Raises ValueError, with a message for the person who typed it.
+    """
+    found = _FORM.fullmatch(text.strip())
+    # ISO 8601 allows fractions of hours and minutes, but 12.30 is more likely meant as 12:30.
+    if found is None or (found["fraction"] and len(found["clock"].replace(":", "")) < len("hhmmss")):
+        raise ValueError(f"{text!r} is not a date or time such as {_EXAMPLES}")
+    try:
+        day, zone = date.fromisoformat(found["day"]), _zone(found)
+        if found["clock"]:
+            start = _instant(datetime.combine(day, time.fromisoformat(found["clock"]), zone))
+            start += int((found["fraction"] or "").ljust(9, "0"))
+            return Time(start, start)
+        days = min(7 if found["week"] and not found["weekday"] else 1, (date.max - day).days)
+        return Time(_midnight(day, zone), _midnight(day + timedelta(days), zone))
+    except ValueError as error:
+        raise ValueError(f"{text!r} is not a valid time: {error}") from error
+
+
+def _zone(found: re.Match[str]) -> tzinfo:
+    if offset := found["offset"]:
+        digits = offset[1:].replace(":", "")
+        ahead = timedelta(hours=int(digits[:2]), minutes=int(digits[2:] or 0))
+        if ahead > timedelta(hours=18):
+            raise ValueError(f"no time zone has the offset {offset}")
+        return timezone(-ahead if offset[0] == "-" else ahead)
+    if not found["zone"]:
+        return UTC
+    try:
+        return ZoneInfo(found["zone"])
+    except (ZoneInfoNotFoundError, OSError) as error:
+        raise ValueError(f"this machine knows no time zone {found['zone']}; give an offset such as +01:00") from error
+
+
+def _instant(at: datetime) -> int:
+    if at.utcoffset() != at.replace(fold=1).utcoffset():
+        raise ValueError("the clocks change then, so it occurs twice or never; give an offset such as +01:00")
+    return _nanoseconds(at)
+
+
+def _midnight(day: date, zone: tzinfo) -> int:
+    """The first instant of the day, also where the clocks change at midnight."""
+    return _nanoseconds(datetime.combine(day, time(), zone))
+
+
+def _nanoseconds(at: datetime) -> int:
+    return (at - _EPOCH) // timedelta(seconds=1) * 10**9
