@@ -128,7 +128,9 @@ def reconcile(
         settings.settle("The ledgers were compared, and the files are written.", code)
     emit(_value(found), is_json=settings.is_json, table=lambda: _tables(found))
     is_unnamed = undoing is not None and not undoing.is_named and not found.is_good
-    for advice in _name_the_mistakes(suspicion, files) if is_unnamed else _advice(found, files):
+    for advice in (
+        _name_the_mistakes(suspicion, files) if is_unnamed else _advice(found, files, _cluster_options(settings))
+    ):
         say(advice)
     return code
 
@@ -236,13 +238,20 @@ def _tables(found: Summary) -> Iterator[Table | str]:
         yield f"The new ledger has everything that the old one had{but}."
 
 
-def _advice(found: Summary, files: LostFiles | None) -> Iterator[str]:
+def _cluster_options(settings: Settings) -> list[str]:
+    """Without them a printed command would pay in whichever cluster the working directory has."""
+    given = [("--config", settings.config), ("--certificate", settings.given_certificate)]
+    addresses = [word for address in settings.given_addresses for word in ("--address", address)]
+    return [*(word for option, path in given if path is not None for word in (option, str(path))), *addresses]
+
+
+def _advice(found: Summary, files: LostFiles | None, options: Sequence[str]) -> Iterator[str]:
     if files is None:
         if not found.is_good:
             yield "To bring back what is missing, run this again with --csv FILE."
         return
     commands = [
-        shlex.join(["raftpay", *words, str(written.path), *written.options])
+        shlex.join(["raftpay", *words, str(written.path), *written.options, *options])
         for words, written in ((["account", "load"], files.accounts), (["pay"], files.payments))
         if written.count
     ]
@@ -261,4 +270,5 @@ def _advice(found: Summary, files: LostFiles | None) -> Iterator[str]:
         yield (
             f"Then decide on the rest of {files.decisions.path}. Each line has a reason, and the command that does it "
             "if one is safe: run those that you want, in their order."
+            + (f" Add {shlex.join(options)} to each." if options else "")
         )

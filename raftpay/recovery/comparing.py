@@ -46,13 +46,15 @@ _RETRIED_BY_PAY: Final = (
 _ANOTHER_RUN: Final = (
     "Another run of its file may have its id now: run `raftpay pay` with the file again, with its original --run"
 )
+_IN_A_CHAIN: Final = "It is part of a linked chain, which only its sender can send again as a whole"
 # The objections whose transfers must not be sent again as they were. The ledger would refuse the first, and spend its
 # id. The second would be paid twice if the refusal is lost as well: the first id of its line is unused then. The third
-# would pass for paid.
-NOT_AS_BEFORE: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN)
+# would pass for paid. The fourth would take effect without the rest of its chain.
+NOT_AS_BEFORE: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN)
 # What becomes of a reservation that is not posted.
 _ENDED: Final = ("voided", "expired")
 _PLACE_BITS: Final = 30
+_LINKED: Final = int(TransferFlag.LINKED)
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
 
 Query = TypeVar("Query", TransferQuery, AccountsQuery)
@@ -183,6 +185,7 @@ class _Comparison:
 
     _retried: payments of now, by the ids with which `--retry-refused` had made them before.
     _replaced: the records of runs of `raftpay pay` whose number, and so the ids of their payments, others have now.
+    _is_linked: whether the last old transfer was linked to the next. The last one of a chain has no flag.
     """
 
     def __init__(self, old: Ledger, new: Books, certain_until: int, now_ns: int) -> None:
@@ -191,6 +194,7 @@ class _Comparison:
         self._payments_since = _Payments()
         self._retried: dict[str, TransferRecord] = {}
         self._replaced = set[str]()
+        self._is_linked = False
 
     def made_since(self, records: Sequence[TransferRecord]) -> Iterator[Finding]:
         known = self._old.lookup_transfers([record.id for record in records])
@@ -223,6 +227,7 @@ class _Comparison:
         targets = self._find(record.target_id for record in missing if record.target_id)
         self._replaced |= self._replaced_runs(records)
         for then in records:
+            follows_link, self._is_linked = self._is_linked, bool(then.flags & _LINKED) and then.debit_account != FILES
             now = found.get(then.id) or retried.get(next_id(then.id)) or self._retried.get(then.id)
             if now is not None and now.timestamp == then.timestamp:
                 continue
@@ -233,7 +238,9 @@ class _Comparison:
                 why = f"It was the run {run_name(then)} of `raftpay pay`, and another has its number now"
                 yield Finding(Fate.OTHERWISE, then, now, why)
             elif now is None:
-                yield self._judge(then, targets.get(then.target_id))
+                judged = self._judge(then, targets.get(then.target_id))
+                is_in_chain = (follows_link or self._is_linked) and judged.fate in (Fate.LOST, Fate.DECIDE)
+                yield Finding(Fate.DECIDE, then, why=_IN_A_CHAIN, hold=judged.hold) if is_in_chain else judged
             else:
                 yield Finding(Fate.AGAIN if _content(now) == _content(then) else Fate.OTHERWISE, then, now)
 

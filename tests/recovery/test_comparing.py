@@ -136,6 +136,18 @@ def test_what_may_never_have_been_made_is_left_to_a_person() -> None:
     ]
 
 
+def test_the_last_transfer_of_a_linked_chain_is_not_paid_alone() -> None:
+    old, new = Told(), Told()
+    for told in (old, new):
+        told.ledger.apply(Command(1, [CreateAccounts([Account("ann", "EUR"), Account("ben", "EUR")])]))
+    chain = [Transfer("sale", "ann", "ben", 9, flags=TransferFlag.LINKED), Transfer("fee", "ben", "ann", 1)]
+    old.apply(Command(10, [CreateTransfers([*chain, Transfer("other", "ann", "ben", 2)])]))
+
+    found = compare(old, new)
+
+    assert [(one.fate, one.why in NOT_AS_BEFORE) for one in found] == [*[(Fate.DECIDE, True)] * 2, (Fate.LOST, False)]
+
+
 def test_an_act_directly_after_the_recovery_point_is_listed() -> None:
     """The ledger records it with the time of the event before, which both books have."""
     old, new = Told(), Told()
