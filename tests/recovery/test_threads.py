@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from raftpay.recovery.threads import side_by_side
+from raftpay.recovery.threads import one_by_one, side_by_side
 
 
 def test_ctrl_c_ends_the_wait_even_if_it_does_not_wake_the_waiting_thread() -> None:
@@ -28,3 +28,28 @@ def test_ctrl_c_ends_the_wait_even_if_it_does_not_wake_the_waiting_thread() -> N
         signal.signal(signal.SIGUSR1, before)
 
     assert not has_hung.is_set()
+
+
+def test_a_store_that_fails_is_not_asked_for_the_remaining_items() -> None:
+    asked, failing = list[int](), list[threading.Thread]()
+    has_failed = threading.Event()
+
+    def ask(item: int) -> None:
+        asked.append(item)
+        if item == 0:
+            failing.append(threading.current_thread())
+            has_failed.set()
+            raise OSError("away")
+        has_failed.wait()
+        failing[0].join()
+
+    with pytest.raises(OSError, match="away"):
+        side_by_side(ask, range(1000))
+
+    assert len(asked) <= 16
+
+
+def test_a_simulation_gets_no_threads() -> None:
+    with one_by_one():
+        assert side_by_side(lambda _: threading.get_ident(), range(2)) == [threading.get_ident()] * 2
+    assert side_by_side(lambda _: threading.get_ident(), [0]) != [threading.get_ident()]
