@@ -8,12 +8,16 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from raftpay.ops.local import LocalCluster
+from tests.scripted_s3 import ScriptedS3, keep_s3_clients_local
 
 # When all stop at once nobody is left to hand leadership to; the leader need not look for long.
 QUICK = "[raft]\ntransfer_timeout_s = 0.2\n"
 
 # A shell starts what runs in the background with SIGINT ignored, and the tests' own processes would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# On import, so that fixtures of any scope and their subprocesses are covered too.
+keep_s3_clients_local(os.environ)
 
 # How long an example takes says how busy the machine is, and nothing about what is tested.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -23,6 +27,20 @@ settings.load_profile("any machine")
 def pytest_xdist_auto_num_workers() -> int:
     """Many tests wait for elections and fsyncs: three workers keep two cores busy."""
     return (os.cpu_count() or 2) * 3 // 2
+
+
+@pytest.fixture(autouse=True)
+def _local_s3_clients() -> None:
+    """Whatever an earlier test has left in the environment."""
+    keep_s3_clients_local(os.environ)
+
+
+@pytest.fixture
+def scripted_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedS3]:
+    """The server behind every s3:// URL of this test and of the processes that it starts."""
+    with ScriptedS3() as server:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", server.endpoint)
+        yield server
 
 
 @pytest.fixture(scope="module")

@@ -15,7 +15,6 @@ from raftpay.ledger import Command, CreateAccounts
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.payments.scripted_node import Fate, ScriptedNode
-from tests.recovery.conftest import CREDENTIALS
 
 END_S = 20.0
 
@@ -114,7 +113,7 @@ def test_ctrl_c_does_not_wait_for_a_store_that_does_not_answer() -> None:
     command = [sys.executable, "-m", "raftpay_cli", "backup", "list", "--from", "s3://bucket/prefix"]
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
-        environment = {**os.environ, **CREDENTIALS, "AWS_ENDPOINT_URL": url, "AWS_ALLOW_HTTP": "true"}
+        environment = {**os.environ, "AWS_ENDPOINT_URL": url}
         with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) as waiting:
             asked, _ = silent.accept()
             with asked:

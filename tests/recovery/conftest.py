@@ -1,10 +1,13 @@
-"""An S3 server for the tests of a session."""
+"""A real S3 server for the tests of a session. It listens on loopback only."""
 
 import os
 import secrets
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from http.client import HTTPConnection
 from pathlib import Path
 
 import pytest
@@ -12,56 +15,71 @@ import pytest
 from raftpay.errors import StorageError
 from raftpay.ops.ports import LOOPBACK, free_ports
 from raftpay.recovery.store import open_store
+from tests.scripted_s3 import ENVIRONMENT
 
 # tests/programs.py fetches it.
 WEED = Path(__file__).resolve().parents[2] / ".venv/programs/bin/weed"
 BUCKET = "raftpay-test"
-READY_TIMEOUT_S = 60
-CREDENTIALS = {"AWS_ACCESS_KEY_ID": "test", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_REGION": "none"}
-LISTENING = ("master", "volume", "filer", "s3", "admin")
+READY_TIMEOUT_S = 120
+LISTENING = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+
+
+@dataclass(frozen=True)
+class S3Server:
+    endpoint: str
+    pid: int
 
 
 @pytest.fixture(scope="session")
-def s3_endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """The URL of a server with an empty bucket."""
+def s3_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+    """A server with an empty bucket."""
     folder = tmp_path_factory.mktemp("s3")
-    ports = free_ports(2 * len(LISTENING))
-    parts = [f"{part}.port{kind}" for part in LISTENING for kind in ("", ".grpc")]
-    listening = [f"-{part}={port}" for part, port in zip(parts, ports, strict=True)]
-    others = ["-s3.port.iceberg=0", "-webdav=false", "-admin.ui=false", "-master.telemetry=false"]
-    command = [
-        WEED,
-        f"-logdir={folder}",
-        "mini",
-        f"-dir={folder}",
-        f"-ip={LOOPBACK}",
-        f"-ip.bind={LOOPBACK}",
-    ]
-    environment = {**os.environ, **CREDENTIALS, "S3_BUCKET": BUCKET}
+    ports = dict(zip(LISTENING, free_ports(len(LISTENING)), strict=True))
+    # Not `weed mini`: its admin server listens on all interfaces, whatever -ip.bind says.
+    command = [WEED, f"-logdir={folder}", "server", "-s3", f"-dir={folder}", f"-ip={LOOPBACK}", f"-ip.bind={LOOPBACK}"]
+    listening = [f"-{part}={port}" for part, port in ports.items()]
+    others = ["-s3.port.iceberg=0", "-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=64"]
+    # For a second volume it would wait until 15 seconds after its start.
+    environment = {**os.environ, **ENVIRONMENT, "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
     with (folder / "log").open("wb") as log:
-        server = subprocess.Popen([*command, *listening, *others], env=environment, stdout=log, stderr=log)
-    port = next(each.partition("=")[2] for each in listening if each.startswith("-s3.port="))
+        server = subprocess.Popen([*command, *listening, *others], cwd=folder, env=environment, stdout=log, stderr=log)
     try:
-        yield f"http://{LOOPBACK}:{port}"
+        wait_until_it_works(lambda: make_bucket(ports["filer.port"]))
+        yield S3Server(f"http://{LOOPBACK}:{ports['s3.port']}", server.pid)
     finally:
         server.kill()
         server.wait()
         # It also listens on local sockets, whatever its folder is.
-        for left in (left for port in ports for left in Path("/tmp").glob(f"seaweedfs-*-{port}.sock")):
+        for left in (left for port in ports.values() for left in Path("/tmp").glob(f"seaweedfs-*-{port}.sock")):
             left.unlink()
 
 
 @pytest.fixture
-def bucket(s3_endpoint: str, monkeypatch: pytest.MonkeyPatch) -> str:
+def bucket(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> str:
     """The URL of an empty place for backups in S3."""
-    for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL": s3_endpoint, "AWS_ALLOW_HTTP": "true"}.items():
-        monkeypatch.setenv(name, value)
-    url, deadline_s = f"s3://{BUCKET}/{secrets.token_hex(8)}", time.monotonic() + READY_TIMEOUT_S
+    monkeypatch.setenv("AWS_ENDPOINT_URL", s3_server.endpoint)
+    # On a busy machine the server may pause for seconds.
+    monkeypatch.setenv("AWS_READ_TIMEOUT", "60s")
+    url = f"s3://{BUCKET}/{secrets.token_hex(8)}"
+    wait_until_it_works(lambda: open_store(url).put_new("ready/now", b"ready"))
+    return url
+
+
+def make_bucket(filer_port: int) -> None:
+    """To the filer a bucket is a folder."""
+    with closing(HTTPConnection(LOOPBACK, filer_port, timeout=READY_TIMEOUT_S)) as filer:
+        filer.request("POST", f"/buckets/{BUCKET}/")
+        if (status := filer.getresponse().status) != 201:
+            raise StorageError(f"the filer answers {status}")
+
+
+def wait_until_it_works(request: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + READY_TIMEOUT_S
     while True:
         try:
-            open_store(url).put_new("ready/now", b"")
-            return url
-        except StorageError:
+            request()
+            return
+        except (StorageError, ConnectionError):
             # The server has only just been started.
             if time.monotonic() > deadline_s:
                 raise

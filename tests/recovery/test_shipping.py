@@ -10,7 +10,6 @@ from raftpay.ledger import Account
 from raftpay.ops.local import LocalCluster
 from raftpay.ops.ports import LOOPBACK
 from tests.conftest import QUICK
-from tests.recovery.conftest import CREDENTIALS
 
 ASKED_TIMEOUT_S = 60
 
@@ -22,8 +21,7 @@ def test_a_node_serves_and_ends_while_the_place_of_its_backups_hangs(
     with socket.create_server((LOOPBACK, 0)) as silent:
         silent.settimeout(ASKED_TIMEOUT_S)
         endpoint = f"http://{LOOPBACK}:{silent.getsockname()[1]}"
-        for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL": endpoint, "AWS_ALLOW_HTTP": "true"}.items():
-            monkeypatch.setenv(name, value)
+        monkeypatch.setenv("AWS_ENDPOINT_URL", endpoint)
         with LocalCluster(tmp_path / "data", settings=f'{QUICK}[backup]\ntarget = "s3://bucket"\n') as cluster:
             cluster.wait_ready()
             asked, _ = silent.accept()
