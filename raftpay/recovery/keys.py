@@ -5,6 +5,7 @@ What is written is compressed in any case. Without a key file it is neither encr
 """
 
 import io
+import os
 import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -62,9 +63,14 @@ class Keys:
             signed_by = _read(found, "signed_by", lambda text: Ed25519PublicKey.from_public_bytes(bytes.fromhex(text)))
             identity = _read(found, "identity", Identity.from_str)
             recipient = _read(found, "recipient", Recipient.from_str)
+        except PermissionError as error:
+            raise ConfigError(
+                f"user {os.geteuid()} may not read the backup key file {path}. Make that user its owner with chown"
+            ) from error
         except (OSError, ValueError, pyrage.IdentityError, pyrage.RecipientError) as error:
             raise ConfigError(
-                f"{path} cannot be read as a key file of backups: {error}. `raftpay backup key` makes them"
+                f"{path} cannot be read as a key file of backups: {error}. Use the file that `raftpay backup key` "
+                "made for this target: a new key does not fit its backups"
             ) from error
         if signer is not None:
             signed_by = signer.public_key()

@@ -140,6 +140,9 @@ class SimStore:
         }
         return {name: found[name] for name in sorted(name for name in found if name > after)[:limit]}
 
+    def identity(self) -> str:
+        return ""
+
     def remove(self, name: str) -> None:
         self.check()
         self.objects.pop(name, None)

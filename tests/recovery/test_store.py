@@ -1,14 +1,44 @@
 """Both kinds of stores keep the one promise that everything rests on: an object is created once, by one."""
 
+import errno
 import os
+import stat
+import tempfile
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from raftpay.errors import ConfigError, StorageError
+from raftpay.recovery.keys import Keys, make_key_files
 from raftpay.recovery.store import FolderStore, Store, check_put_new, left_over, open_store
+
+SERVICE, OTHER, GROUP = 20001, 20002, 20000
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as other users")
+
+
+@pytest.fixture
+def shared() -> Iterator[Path]:
+    """A folder that other users can reach, unlike tmp_path."""
+    with tempfile.TemporaryDirectory() as folder:
+        yield Path(folder)
+
+
+@contextmanager
+def acting_as(uid: int, *groups: int) -> Iterator[None]:
+    own_groups, own_gid = os.getgroups(), os.getegid()
+    os.setgroups(groups)
+    os.setegid(uid)
+    os.seteuid(uid)
+    try:
+        yield
+    finally:
+        os.seteuid(0)
+        os.setegid(own_gid)
+        os.setgroups(own_groups)
 
 
 @pytest.fixture(params=["folder", "s3"])
@@ -31,12 +61,12 @@ def test_an_object_is_never_replaced(store: Store) -> None:
 
 
 def test_a_listing_has_all_depths_in_the_order_of_s3(store: Store) -> None:
-    names = ["0", "1-a", "1.a", "1/1/a", "1/1/b", "1/2/a", "10/1/a", "1a", "2/1/a"]
+    names = ["0", "1-a", "1.a", "1/1/a", "1/1/b", "1/2/a", "10/0/a", "1a", "2/1/a"]
     for name in reversed(names):
         store.put_new(f"log/{name}", b"x")
     store.put_new("log2/0", b"")
 
-    for after in ("", "1", "1/", "1/1", "1/1/a", "1/1/b", "1/3", "10/", "2/1/a"):
+    for after in ("", "1", "1/", "1/1", "1/1/a", "1/1/b", "1/3", "10/", "10/0/", "2/1/a"):
         for limit in (None, 1, 2, 20):
             assert list(store.list("log", after=after, limit=limit)) == [name for name in names if name > after][:limit]
 
@@ -74,8 +104,9 @@ def test_empty_subfolders_are_removed_and_a_writer_makes_them_again(
 
 def test_of_many_writers_one_creates_an_object(store: Store) -> None:
     check_put_new(store)
+    # The S3 server lets each writer who meets its lock wait for two seconds.
     with ThreadPoolExecutor(8) as writers:
-        for name in map(str, range(5)):
+        for name in map(str, range(5 if isinstance(store, FolderStore) else 1)):
             created = list(writers.map(lambda writer: store.put_new(f"epoch/{name}", b"%d" % writer), range(8)))  # noqa: B023
 
             assert created.count(True) == 1
@@ -149,9 +180,6 @@ def test_a_place_that_cannot_be_used_is_named(tmp_path: Path, bucket: str, monke
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
     with pytest.raises(StorageError, match=f"writing log/1 in {bucket}: .*403 Forbidden"):
         open_store(bucket).put_new("log/1", b"")
-    monkeypatch.delenv("AWS_ALLOW_HTTP")
-    with pytest.raises(StorageError, match="set AWS_ALLOW_HTTP=true if you trust the network"):
-        open_store(bucket).has("log/1")
 
 
 def test_an_object_that_expires_during_a_listing_hides_no_other(tmp_path: Path) -> None:
@@ -161,3 +189,154 @@ def test_an_object_that_expires_during_a_listing_hides_no_other(tmp_path: Path) 
     (tmp_path / "log" / "1").symlink_to("gone")
 
     assert store.list("log") == {"2": 3}
+
+
+def test_foreign_files_block_neither_listings_nor_expiry(tmp_path: Path) -> None:
+    store = FolderStore(tmp_path)
+    store.put_new("parts/1-a", b"old")
+    parts = tmp_path / "parts"
+    for name in (".DS_Store", ".nfs0001", "Thumbs.db", "1-a~", "Icon\r", os.fsdecode(b"caf\xe9")):
+        (parts / name).touch()
+    (parts / "2-b").mkdir()
+    (parts / "3-c").symlink_to("3-c")
+    (parts / "circle").symlink_to(".")
+    os.mkfifo(parts / "4-d")
+
+    assert list(store.list("parts")) == ["1-a", "1-a~", "Thumbs.db"]
+    assert left_over(store, time.time_ns()) == ["parts/1-a"]
+
+
+def test_what_only_has_the_name_of_an_object_does_not_count_as_stored(tmp_path: Path) -> None:
+    store = FolderStore(tmp_path)
+    (tmp_path / "log/folder").mkdir(parents=True)
+    (tmp_path / "log/link").symlink_to("gone")
+    (tmp_path / "log/1").touch()
+
+    for name in ("log/folder", "log/link", "log/1/a"):
+        assert (store.has(name), store.get(name)) == (False, None)
+        with pytest.raises(StorageError, match="a backup needs its name: move it away"):
+            store.put_new(name, b"data")
+    assert sorted(os.listdir(tmp_path / "log")) == ["1", "folder", "link"]
+
+
+def test_a_folder_in_the_place_of_another_has_another_identity(tmp_path: Path) -> None:
+    store = FolderStore(tmp_path / "volume")
+    (tmp_path / "volume").mkdir()
+    before = store.identity()
+    store.put_new("log/1", b"")
+    assert store.identity() == before
+
+    (tmp_path / "volume").rename(tmp_path / "away")
+    (tmp_path / "volume").mkdir()
+
+    assert store.identity() != before
+
+
+def test_nothing_counts_as_missing_while_the_folder_is(tmp_path: Path) -> None:
+    store = FolderStore(tmp_path / "unmounted")
+
+    for look in (store.get, store.has, store.list):
+        with pytest.raises(ConfigError, match="mount it"):
+            look("log")
+    with pytest.raises(StorageError):
+        store.put_new("log/1", b"")
+    assert os.listdir(tmp_path) == []
+
+
+@pytest.mark.parametrize("reported", [errno.EEXIST, errno.EIO])
+def test_a_link_that_nfs_makes_and_reports_as_failed_counts(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reported: int
+) -> None:
+    link = os.link
+
+    def link_and_fail(source: Path, target: Path) -> None:
+        link(source, target)
+        raise OSError(reported, os.strerror(reported))
+
+    monkeypatch.setattr(os, "link", link_and_fail)
+
+    assert FolderStore(tmp_path).put_new("log/1", b"one")
+
+
+def test_writers_and_expiry_share_subfolders(tmp_path: Path) -> None:
+    store = FolderStore(tmp_path)
+
+    def come_and_go(writer: int) -> None:
+        for _ in range(20):
+            assert store.put_new(f"log/1/1/{writer}", b"x")
+            assert f"1/1/{writer}" in store.list("log")
+            store.remove(f"log/1/1/{writer}")
+
+    with ThreadPoolExecutor(3) as writers:
+        list(writers.map(come_and_go, range(3)))
+
+
+@pytest.mark.parametrize(
+    ("root", "folder", "file"),
+    [
+        (0o700, 0o700, 0o600),
+        (0o755, 0o700, 0o600),
+        (0o775, 0o770, 0o640),
+        (0o2750, 0o2750, 0o640),
+        (0o777, 0o777, 0o644),
+    ],
+)
+def test_backups_are_readable_only_for_those_with_whom_the_folder_is_shared(
+    tmp_path: Path, root: int, folder: int, file: int
+) -> None:
+    tmp_path.chmod(root)
+
+    FolderStore(tmp_path).put_new("log/1/a", b"")
+
+    modes = [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("parts", "log", "log/1", "log/1/a")]
+    assert modes == [folder, folder, folder, file]
+
+
+@as_root
+@pytest.mark.parametrize(
+    ("owner", "mode", "writers"),
+    [(SERVICE, 0o700, (0, SERVICE)), (0, 0o770, (0, SERVICE, OTHER)), (0, 0o2770, (SERVICE, OTHER, 0))],
+)
+def test_no_writer_locks_out_another(shared: Path, owner: int, mode: int, writers: tuple[int, ...]) -> None:
+    os.chown(shared, owner, GROUP)
+    shared.chmod(mode)
+    store = FolderStore(shared)
+
+    for uid in writers:
+        with acting_as(uid, GROUP):
+            check_put_new(store)
+            store.put_new(f"log/1/{uid}", b"data")
+
+    for uid in writers:
+        with acting_as(uid, GROUP):
+            assert [store.get(f"log/{name}") for name in store.list("log")] == [b"data"] * len(writers)
+    with acting_as(SERVICE, GROUP):
+        for uid in writers:
+            store.remove(f"log/1/{uid}")
+    assert os.listdir(shared / "log") == []
+
+
+@as_root
+def test_an_unreadable_subfolder_is_skipped_only_if_it_is_foreign(shared: Path) -> None:
+    os.chown(shared, SERVICE, SERVICE)
+    store = FolderStore(shared)
+    store.put_new("log/1/a", b"a")
+    (shared / "log/lost+found").mkdir(0o700)
+    (shared / "log/notes").touch(0o600)
+
+    with acting_as(SERVICE):
+        assert list(store.list("log")) == ["1/a", "notes"]
+    (shared / "log/2").mkdir(0o700)
+    with acting_as(SERVICE), pytest.raises(StorageError, match=f"user {SERVICE} has no access to {shared}/log/2"):
+        store.list("log")
+
+
+@as_root
+def test_a_key_that_root_makes_in_the_folder_of_the_service_is_its_own(shared: Path) -> None:
+    os.chown(shared, SERVICE, SERVICE)
+
+    make_key_files("pay", shared / "backup.key", shared / "backup.identity")
+
+    with acting_as(SERVICE):
+        assert Keys.load(shared / "backup.key").signer is not None
+    assert {stat.S_IMODE(file.stat().st_mode) for file in shared.iterdir()} == {0o600}

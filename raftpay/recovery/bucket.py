@@ -1,0 +1,183 @@
+"""Backups in an S3 bucket: what each reply means. Sends nothing itself; s3.py does, or a simulation.
+
+1. An object is missing only if the reply is 404 with the code NoSuchKey. Gateways and missing buckets answer 404 too.
+2. An object is stored only after 200 or 412. 409 asks for another upload (PutObject, If-None-Match).
+3. An empty listing counts only if S3 itself answers: the library reads any page with status 200 as an empty listing.
+4. Every other reply is an error, and says what to do.
+"""
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from http import HTTPStatus
+from typing import Final, Protocol
+
+from raftpay.errors import StorageError
+
+# Nobody writes this object.
+_ABSENT: Final = "parts/absent"
+# After each 409.
+_CONFLICT_PAUSES_S: Final = (0.05, 0.2, 0.8)
+_POLICY: Final = "the bucket policy in docs/guides/backup-targets.md"
+_KEYS: Final = "Check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. A node reads them when it starts"
+_REGION: Final = "Set AWS_REGION to the bucket's region"
+_NOT_S3: Final = "This is not a reply of S3. Check AWS_ENDPOINT_URL, and any proxy or gateway in front of the store"
+# By the code of an error, or else by its status.
+_ADVICE: Final[Mapping[str | int, str]] = {
+    "NoSuchBucket": "Check the bucket's name, AWS_REGION and AWS_ENDPOINT_URL. raftpay does not create buckets",
+    "InvalidAccessKeyId": _KEYS,
+    "SignatureDoesNotMatch": _KEYS,
+    "ExpiredToken": "Renew AWS_SESSION_TOKEN and restart, or use a role: its credentials renew themselves",
+    "RequestTimeTooSkewed": "Correct this machine's clock",
+    "AuthorizationHeaderMalformed": _REGION,
+    "InvalidObjectState": (
+        "The object is in an archive storage class. Copy it back to a class that can be read at once, and remove the "
+        "lifecycle rule that moved it"
+    ),
+    HTTPStatus.MOVED_PERMANENTLY: _REGION,
+    HTTPStatus.OK: _NOT_S3,
+    HTTPStatus.NOT_FOUND: _NOT_S3,
+    HTTPStatus.CONFLICT: "Other requests for the same object kept interfering. Try again",
+    HTTPStatus.NOT_IMPLEMENTED: "The store must support `If-None-Match: *` on PUT: upgrade it, or use another",
+}
+# What a request needs, if it is denied.
+_NEEDS: Final = {
+    "writing": "Writing needs s3:PutObject",
+    "reading": "Reading needs s3:GetObject, and s3:ListBucket: without it a missing object is denied too",
+    "listing": "Listing needs s3:ListBucket",
+    "removing": "Removing needs s3:DeleteObject, and some stores refuse it until an Object Lock retention has ended",
+}
+
+
+class ReplyError(StorageError):
+    """A request failed.
+
+    status: of HTTP; 0 if no reply came. code: S3's error code, such as "NoSuchKey"; "" if the reply has none.
+    """
+
+    def __init__(self, status: int, code: str = "", message: str = "") -> None:
+        super().__init__(message or f"{status} {code}".strip())
+        self.status, self.code = status, code
+
+    @property
+    def is_no_such_key(self) -> bool:
+        return (self.status, self.code) == (HTTPStatus.NOT_FOUND, "NoSuchKey")
+
+
+class Requests(Protocol):
+    """The requests of S3, for names below a bucket's prefix. Each raises ReplyError unless it succeeds."""
+
+    def put(self, name: str, data: bytes, *, has_checksum: bool) -> None:
+        """PutObject with `If-None-Match: *`."""
+
+    def get(self, name: str) -> bytes: ...
+
+    def peek(self, name: str) -> None:
+        """GetObject for the first byte. Unlike HeadObject, it has an error code when it fails."""
+
+    def pages(self, folder: str, after: str) -> Iterator[Mapping[str, int]]:
+        """ListObjectsV2 from "folder/after" or just before, a request a page: sizes by whole names, "folder/name"."""
+
+    def delete(self, name: str) -> None: ...
+
+
+class BucketStore:
+    """The objects below a prefix of a bucket. url: names it in errors. pause: waits for so many seconds."""
+
+    def __init__(self, requests: Requests, url: str, pause: Callable[[float], None] = time.sleep) -> None:
+        self._requests, self._url, self._pause = requests, url, pause
+        self._has_checksum = True
+
+    def put_new(self, name: str, data: bytes) -> bool:
+        with self._explained("writing", name):
+            pauses_s = iter(_CONFLICT_PAUSES_S)
+            while True:
+                try:
+                    self._put(name, data)
+                except ReplyError as error:
+                    if error.status == HTTPStatus.PRECONDITION_FAILED:
+                        return False
+                    if error.status != HTTPStatus.CONFLICT or (pause_s := next(pauses_s, None)) is None:
+                        raise
+                else:
+                    return True
+                self._pause(pause_s)
+                # Some stores answer 409 for an object that exists.
+                if self.has(name):
+                    return False
+
+    def _put(self, name: str, data: bytes) -> None:
+        """Object Lock demands a checksum header, and some other stores refuse one. The signature covers the data."""
+        has_checksum = self._has_checksum
+        try:
+            self._requests.put(name, data, has_checksum=has_checksum)
+        except ReplyError as error:
+            if not _is_refused(error):
+                raise
+            try:
+                self._requests.put(name, data, has_checksum=not has_checksum)
+            except ReplyError as again:
+                raise (error if _is_refused(again) else again) from None
+            self._has_checksum = not has_checksum
+
+    def get(self, name: str) -> bytes | None:
+        with self._explained("reading", name), _unless_missing():
+            return self._requests.get(name)
+        return None
+
+    def has(self, name: str) -> bool:
+        with self._explained("reading", name), _unless_missing():
+            self._requests.peek(name)
+            return True
+        return False
+
+    def list(self, folder: str, *, after: str = "", limit: int | None = None) -> dict[str, int]:
+        found, is_empty = dict[str, int](), True
+        with self._explained("listing", folder):
+            for page in self._requests.pages(folder, after):
+                is_empty &= not page
+                for whole, size in page.items():
+                    name = whole[len(folder) + 1 :]
+                    # The same hidden files as in a folder, which may have been copied here.
+                    if name > after and "/." not in f"/{name}":
+                        found[name] = size
+                if limit is not None and len(found) >= limit:
+                    break
+        if is_empty:
+            self.check()
+        return dict(sorted(found.items())[:limit])
+
+    def remove(self, name: str) -> None:
+        with self._explained("removing", name), _unless_missing():
+            self._requests.delete(name)
+
+    def check(self) -> None:
+        if self.has(_ABSENT):
+            raise StorageError(f"{self._url} has an object {_ABSENT}, which raftpay never writes. {_NOT_S3}")
+
+    def identity(self) -> str:
+        return ""
+
+    @contextmanager
+    def _explained(self, doing: str, name: str) -> Iterator[None]:
+        try:
+            yield
+        except ReplyError as error:
+            advice = _ADVICE.get(error.code) or _ADVICE.get(error.status)
+            if advice is None and (error.status == HTTPStatus.FORBIDDEN or error.code == "AccessDenied"):
+                advice = f"{_NEEDS[doing]}. See {_POLICY}"
+            reason = f"{str(error).rstrip('.')}. {advice}" if advice else str(error)
+            raise StorageError(f"{doing} {name} in {self._url}: {reason}") from error
+
+
+@contextmanager
+def _unless_missing() -> Iterator[None]:
+    try:
+        yield
+    except ReplyError as error:
+        if not error.is_no_such_key:
+            raise
+
+
+def _is_refused(error: ReplyError) -> bool:
+    return error.status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_IMPLEMENTED)
