@@ -418,7 +418,7 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool) -> d
     for name in tables:
         where = f"nodes.{name}"
         if not _NAME.fullmatch(name):
-            raise reader.error("nodes", name, f"is no name of a node, expected {_NAME_FORM}")
+            raise reader.error("nodes", name, f"is not a valid node name, expected {_NAME_FORM}")
         table = reader.table(name, tables, where="nodes")
         reader.check_keys(where, table, ("peer", "client", "peer_listen", "client_listen", "data", "joins", "zone"))
         data = reader.text(where, "data", table, form=re.compile(r"[^\0]+"), expected="a folder")
@@ -482,7 +482,7 @@ def address_complaint(address: str, *, has_tls: bool, is_dialled: bool = True) -
             "other machines are reached with certificates only. `raftpay cert` creates them, see docs/guides/deploy.md"
         )
     if is_dialled and host in ("0.0.0.0", "::"):  # noqa: S104  refused here
-        return f"found {_shown(address)}, which nobody can dial, expected the host's name or address"
+        return f"found {_shown(address)}, which others cannot connect to, expected the host's name or address"
     return ""
 
 
@@ -507,7 +507,7 @@ def _check_relations(reader: _Reader, config: ClusterConfig) -> None:
             "raft",
             "election_timeout_max_s",
             f"found {raft.election_timeout_max_s}, expected at least 1.25 times election_timeout_min_s "
-            f"({raft.election_timeout_min_s}): the spread keeps nodes from standing at the same moment",
+            f"({raft.election_timeout_min_s}): the spread keeps nodes from starting elections at the same moment",
         )
     if raft.heartbeat_s * 3 >= raft.election_timeout_min_s:
         raise reader.error(

@@ -3,13 +3,13 @@
 RaftpayError
 ├── ConfigError              an unusable TOML file, option or environment variable
 ├── QueryError               an SQL query that cannot be answered
-├── ClosedBooksError         the books take no writes until somebody opens them
+├── ClosedBooksError         the ledger is read-only until somebody opens it
 ├── LocalClusterError        the local cluster: a node process died, none runs, or another supervisor has it
 ├── StorageError             the disk, or the data on it
 │   ├── DataDirectoryError   the directory belongs to another node or cluster, or is in use
 │   ├── CorruptionError      the data read back differs from what was written
 │   │   ├── UnreadableError  the disk cannot read it
-│   │   └── WrongBooksError  a node's books are not those of a majority
+│   │   └── WrongBooksError  a node's ledger has diverged from the majority
 │   ├── FormatVersionError   written in a format version that this release does not know
 │   └── DiskFullError        no space; the write did not happen
 ├── WireError                bytes from the network that violate the protocol
@@ -27,7 +27,7 @@ RaftpayError
     ├── NotCommitted         it did not happen: safe to send again
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
     └── Rejected             it did not happen and never will as sent
-        └── BooksRestored    the books were restored since this client began: payments may be missing
+        └── BooksRestored    the ledger was restored since this client began: payments may be missing
 """
 
 
@@ -48,7 +48,7 @@ class LocalClusterError(RaftpayError):
 
 
 class ClosedBooksError(RaftpayError):
-    """The books were restored, and nobody has opened them yet. Nothing was written."""
+    """The ledger was restored, and nobody has opened it yet. Nothing was written."""
 
 
 class StorageError(RaftpayError):
@@ -76,7 +76,7 @@ class DamagedFileError(CorruptionError):
 
 
 class WrongBooksError(CorruptionError):
-    """The books of this node are not those of a majority. It stops, and its data directory is no longer trusted."""
+    """This node's ledger has diverged from the majority. It stops, and its data directory is no longer trusted."""
 
 
 class FormatVersionError(StorageError):
@@ -176,7 +176,7 @@ class Rejected(ClientError):
 
 
 class BooksRestored(Rejected):
-    """It did not happen. The books were restored from a backup since this client began, and may lack payments that it
+    """It did not happen. The ledger was restored from a backup since this client began, and may lack payments that it
     was told of: a payment sent again would be made again. Find out what is missing, then go on with a new client.
 
     As the `__cause__` of OutcomeUnknown: this client will get no outcome, however often it sends the request.

@@ -43,7 +43,7 @@ class Role(Enum):
     MONITOR = "monitor"
     """Watches the nodes; sees no accounts."""
     READER = "reader"
-    """Reads the books."""
+    """Reads the ledger."""
     PAYER = "payer"
     """Opens accounts and moves money."""
     CONTROLLER = "controller"
@@ -304,7 +304,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     """How a node sees itself and the cluster. The indexes are log indexes; see the Raft paper for their meaning.
 
     leader, leader_address: the name and client address of the leader, as far as this node knows.
-    is_ready: whether it leads and serves; writes are taken if the books are open (`epoch`). is_voter: whether it counts
+    is_ready: whether it leads and serves; writes are taken if the ledger is open (`epoch`). is_voter: whether it counts
         for majorities; if not, it is a learner or no member.
     snapshot_index: the last entry in the newest snapshot on its disk; 0 for none.
     command_version: of new log entries: the newest that every member can apply.
@@ -313,11 +313,11 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     ledger_time: of the last event applied, nanoseconds since the epoch.
     clock_offset_s: how far its machine's clock is ahead of the cluster's time; None if unknown.
     clock_error_max_s: from the cluster file; a clock that is off by more than half of it is wrong.
-    scrub: the damage found on its disk. founding_id: the founding that its data belongs to, 0 for none.
+    scrub: the damage found on its disk. founding_id: the bootstrap id of its data, 0 for none.
     waits_for: what keeps it from taking part and what to do, "" if nothing does.
     refusal: why it takes no payments although it leads an open ledger, and what to do; "" if it does, or does not lead.
     certificate_expires_s: when its certificate or its CA expires, in seconds since the epoch; None without TLS.
-    shipping: None if the cluster file names no place for backups. following: None if this is no standby.
+    shipping: None if the cluster file names no backup target. following: None if this is no standby.
     is_compiled: whether it runs the compiled ledger; if not, the same in Python, several times slower.
     usage: None from a node of an older release.
     restored_to: the option with which a restore to an earlier point filled its disk, such as "--before ID"; or "".
@@ -489,7 +489,7 @@ class Operations:
         Question, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."
     )
     state_digest = Operation(
-        DigestAt, StateDigest, Role.MONITOR, "A digest of the books for comparing nodes, once `index` is applied."
+        DigestAt, StateDigest, Role.MONITOR, "A digest of the ledger for comparing nodes, once `index` is applied."
     )
     status = Operation(Request, NodeStatus, Role.MONITOR, "How the node sees itself and the cluster.")
     members = Operation(Request, MemberList, Role.MONITOR, "Who belongs to the cluster, as the node sees it.")
@@ -497,23 +497,23 @@ class Operations:
         Founders,
         Founded,
         Role.ADMIN,
-        "Founds the cluster with a new, empty ledger. Harmless to repeat.",
+        "Bootstraps the cluster with a new, empty ledger. Safe to repeat.",
         kind=Kind.ONCE,
     )
-    opening = Operation(Request, Opening, Role.ADMIN, "What opening restored books will do.")
+    opening = Operation(Request, Opening, Role.ADMIN, "What opening a restored ledger will do.")
     open_books = Operation(
         Request,
         tuple[int, ResultNumber],
         Role.ADMIN,
-        "Opens restored books: from then on they take writes. Harmless to repeat. Replies with the time and 0.",
+        "Opens a restored ledger for writes. Safe to repeat. Replies with the time and 0.",
         kind=Kind.ONCE,
     )
     take_over = Operation(
         TakeOver,
         tuple[int, ResultNumber],
         Role.ADMIN,
-        "Lets a standby replace the cluster that it follows, whose books are closed for good. `unknown` while that is "
-        "under way: send it again. Replies with the time and 0.",
+        "Lets a standby replace the cluster that it follows, whose ledger becomes read-only for good. `unknown` "
+        "while that is under way: send it again. Replies with the time and 0.",
         kind=Kind.ONCE,
     )
     add_member = Operation(
@@ -524,29 +524,29 @@ class Operations:
         Token,
         str,
         Role.MONITOR,
-        "Shows a token, where there is no certificate: the first request of a connection. Replies with the name that "
-        "the token was given to; wait for that before you send more.",
+        "Presents a token instead of a certificate, as the first request of a connection. Replies with the token's "
+        "name; wait for that before you send more.",
     )
     greet = Operation(
         Greeting,
         EpochInfo,
         Role.MONITOR,
-        "Says which books the client knows, and learns which these are. If payments that it knows of may be missing, "
-        "nothing is written for this connection (`restored`).",
+        "Sends the lineage that the client knows, and returns that of this ledger. If they differ, writes on this "
+        "connection are refused (`restored`).",
     )
     list_access = Operation(Question, list[AccessInfo], Role.ADMIN, "The access list.")
     add_access = Operation(
         NewAccess,
         tuple[int, ResultNumber],
         Role.ADMIN,
-        "Gives a role to a new name. Replies with the time and a result number.",
+        "Grants a role to a new name. Replies with the time and a result number.",
         kind=Kind.ONCE,
     )
     remove_access = Operation(
         OldAccess,
         tuple[int, ResultNumber],
         Role.ADMIN,
-        "Takes access back, by token and by certificate, for ever. Replies as `add_access`.",
+        "Revokes a name, for tokens and certificates, for ever. Replies as `add_access`.",
         kind=Kind.ONCE,
     )
 

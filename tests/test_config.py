@@ -233,11 +233,11 @@ BAD_FILES = {
     ),
     "bad_node_name": (
         replaced("[nodes.n2]", '[nodes."N 2"]'),
-        "[nodes] N 2: is no name of a node, expected 1 to 32 of a-z, 0-9 and -",
+        "[nodes] N 2: is not a valid node name, expected 1 to 32 of a-z, 0-9 and -",
     ),
     "long_node_name": (
         replaced("[nodes.n2]", f"[nodes.{'n' * 33}]"),
-        f"[nodes] {'n' * 33}: is no name of a node, expected 1 to 32 of a-z, 0-9 and -",
+        f"[nodes] {'n' * 33}: is not a valid node name, expected 1 to 32 of a-z, 0-9 and -",
     ),
     "missing_address": (
         replaced('client = "127.0.0.1:7202"\n', ""),
@@ -269,7 +269,7 @@ BAD_FILES = {
     ),
     "address_that_nobody_can_dial": (
         replaced("127.0.0.1:7201", "0.0.0.0:7201") + "[tls]\n",
-        '[nodes.n1] client: found "0.0.0.0:7201", which nobody can dial, expected the host\'s name or address',
+        '[nodes.n1] client: found "0.0.0.0:7201", which others cannot connect to, expected the host\'s name or address',
     ),
     "listening_to_the_world": (
         replaced('data = "n1"', 'data = "n1"\nclient_listen = "0.0.0.0:7201"'),
@@ -326,8 +326,10 @@ BAD_FILES = {
     ),
     "no_spread_of_elections": (
         GOOD + "[raft]\nelection_timeout_min_s = 0.5\n",
-        "[raft] election_timeout_max_s: found 0.6, expected at least 1.25 times election_timeout_min_s (0.5): "
-        "the spread keeps nodes from standing at the same moment",
+        (
+            "[raft] election_timeout_max_s: found 0.6, expected at least 1.25 times election_timeout_min_s (0.5): the "
+            "spread keeps nodes from starting elections at the same moment"
+        ),
     ),
     "heartbeat_too_slow": (
         GOOD + "[raft]\nheartbeat_s = 0.2\n",

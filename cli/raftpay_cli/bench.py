@@ -40,7 +40,7 @@ class BenchGroup(ShortGroup):
 
 @click.group(cls=BenchGroup, subcommand_metavar="[LOAD…] | run … | compare A B")
 def bench() -> None:
-    """Measure what the cluster does for its clients: rates, latencies, and what a transfer costs the nodes.
+    """Measure a cluster's throughput and latency, and what a transfer costs its nodes.
 
     \b
     raftpay bench                            every load for ten seconds
@@ -54,23 +54,25 @@ def bench() -> None:
 
 @bench.command("run")
 @click.argument("loads", nargs=-1, type=click.Choice(list(LOADS)), metavar="[LOAD…]")
-@click.option("--seconds", type=Duration(0.1, 86_400), default=10.0, show_default=True, help="For each load.")
-@click.option("--accounts", type=click.IntRange(2, 1_000_000), default=10_000, show_default=True, help="How many.")
+@click.option("--seconds", type=Duration(0.1, 86_400), default=10.0, show_default=True, help="Duration of each load.")
+@click.option(
+    "--accounts", type=click.IntRange(2, 1_000_000), default=10_000, show_default=True, help="Number of accounts."
+)
 @click.option(
     "--batch",
     type=click.IntRange(2, BATCH_EVENTS_MAX),
-    help=f"Transfers a call, in the first two loads.  [default: {LOADS['bulk'].batch} and {LOADS['batches'].batch}]",
+    help=f"Transfers per call, for bulk and batches.  [default: {LOADS['bulk'].batch} and {LOADS['batches'].batch}]",
 )
 @click.option(
     "--payers",
     type=click.IntRange(1, _PAYERS_MAX),
-    help=f"Calls at a time, except in single.  [default: {PAYERS}, of batches 1]",
+    help=f"Concurrent calls, except for single.  [default: {PAYERS}; 1 for bulk and batches]",
 )
 @click.option(
     "--rate",
     type=click.FloatRange(min=1),
     metavar="N",
-    help="So many transfers a second, whether the cluster keeps up or not.  [default: as many as it takes]",
+    help="Send this many transfers a second, even if the cluster falls behind.  [default: as fast as it answers]",
 )
 @click.option(
     "--out",
@@ -92,7 +94,7 @@ def run(
     out: Path | None,
     yes: bool,
 ) -> int:
-    """Load the cluster in each of these ways, one after another; all of them if none is named.
+    """Run the named loads one after another, or all of them.
 
     \b
     bulk          one client sends the largest batches
@@ -102,8 +104,9 @@ def run(
     single        one transfer after the other
     reads         many tasks look up accounts
 
-    The transfers are between accounts of the bench's own, in a currency of their own. They stay in the books for ever,
-    with balances of zero. Real payments are slower meanwhile. Ctrl-C shows what was measured so far.
+    The transfers are between the accounts raftpay:bench:…, in the test currency XTS. They stay in the ledger for ever,
+    with balances of zero, and slow down real payments, so the command asks first. Ctrl-C shows the results so far, and
+    exits with 130.
     """
     chosen = [_fitted(LOADS[name], batch, payers) for name in loads or LOADS]
     for load in chosen:
@@ -132,9 +135,9 @@ def run(
 @click.argument("after", type=click.Path(path_type=Path, dir_okay=False, exists=True))
 @pass_settings
 def compare(settings: Settings, before: Path, after: Path) -> int:
-    """Show how the figures of two files of `raftpay bench --out` differ, and which differences are chance.
+    """Compare two files of `raftpay bench --out`, and show which differences are noise.
 
-    Chance is what the scatter within both runs explains. Machines also change between two runs: repeat the first one,
+    Noise is what the scatter within both runs explains. Machines also change between two runs: repeat the first one,
     and compare it with itself, before you believe a small difference.
     """
     old, new = _read(before), _read(after)
@@ -159,7 +162,7 @@ def _check_out(out: Path) -> None:
     if out.suffix != ".json":
         raise ConfigError(f"--out {out}: expected a name that ends in .json; the picture goes beside it")
     if not os.access(out.parent, os.W_OK):
-        raise ConfigError(f"{out.parent} is no folder to write to: name another with --out")
+        raise ConfigError(f"{out.parent} is not a writable folder: name another with --out")
 
 
 async def _status(place: Place) -> NodeStatus:
@@ -176,8 +179,8 @@ def _warning(found: NodeStatus, accounts: int, paying_s: float, rate: float | No
     transfers = f", and makes {count} between them for {paying_s:g} seconds" if paying_s else ""
     return (
         f"The cluster {found.cluster_id} has {found.accounts:,} accounts and {found.transfers:,} transfers. The bench "
-        f"opens up to {accounts:,} accounts {PREFIX}… in the currency {CURRENCY}{transfers}. They never leave the "
-        f"books; a transfer takes some {_TRANSFER_BYTES} bytes on every node. Meanwhile real payments are slower."
+        f"opens up to {accounts:,} accounts {PREFIX}… in the currency {CURRENCY}{transfers}. They stay in the ledger "
+        f"for ever; a transfer takes about {_TRANSFER_BYTES} bytes on every node. Meanwhile real payments are slower."
     )
 
 
@@ -192,7 +195,7 @@ async def _run(made: Bench) -> Result:
 
 def _left(result: Result) -> str:
     balances = "their balances are zero" if result.is_settled else "their balances are not zero until the next bench"
-    return f"The bench has left {result.left:,} transfers between its accounts {PREFIX}… in the books; {balances}."
+    return f"The bench has left {result.left:,} transfers between its accounts {PREFIX}… in the ledger; {balances}."
 
 
 def _write(out: Path, result: Result) -> None:

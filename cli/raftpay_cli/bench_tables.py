@@ -61,7 +61,7 @@ def _mean(run: Run, nodes: Sequence[NodeUse], used: Callable[[NodeUse], float]) 
 def _remarks(run: Run) -> Iterator[str]:
     if run.errors:
         counts = ", ".join(f"{count:,} {name}" for name, count in sorted(run.errors.items()))
-        yield f"{counts}. What may be sent again was sent again, and its latency counts from the first time."
+        yield f"{counts}. Calls were retried where that is safe; latency counts from the first attempt."
     if run.unanswered:
         yield f"{run.unanswered:,} calls had no answer by the end; they count with the time that they had waited."
     if run.wanted_per_s is not None and run.done_per_s < _KEPT_SHARE * run.wanted_per_s:
@@ -70,7 +70,7 @@ def _remarks(run: Run) -> Iterator[str]:
             "choose a lower --rate"
         )
     if run.client_processor_s > _BUSY_SHARE * run.seconds:
-        yield "the bench itself was busy all the time, so the cluster may do more than it could ask for"
+        yield "the bench itself was busy all the time, so the cluster may be faster than this"
     for mark in run.leaders:
         yield f"{mark.label} after {mark.at_s:.1f} s"
 

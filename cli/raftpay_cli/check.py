@@ -36,15 +36,22 @@ DIGEST_SHOWN: int = 16
 )
 @pass_settings
 def check(settings: Settings, deep: bool, data: tuple[Path, ...]) -> int:
-    """Check that the books balance on every node, and that all nodes keep the same books.
+    """Check that the ledger balances on every node, and is the same on all of them.
 
     Every node sums its own accounts; then the digests of their whole states are compared at the same applied index,
     waiting for one up to --deadline. Exits with 1 on any difference. Nodes that do not answer are named and left out;
     if only one answers there is nothing to compare, and the exit code is 4.
 
-    With --deep each segment of sealed history is compared with its digest and with the one before, and all balances in
-    it are recomputed; segments with the same number must be the same on all nodes. The books are rebuilt from snapshot
-    and journal, and must match the sealed rows and what the node has in memory.
+    --deep also reads the data directories on this machine. It checks each sealed segment against its digest and the
+    one before, recomputes all balances, checks the targets of posts, voids and reversals, and looks for repeated ids.
+    It then rebuilds the ledger from snapshot and journal, and compares it with the sealed rows, the other directories
+    and the running node. That takes as much memory as a node. Nothing on disk changes, but a stopped node cannot start
+    meanwhile.
+
+    Recent entries that are in only one journal are compared with nothing, so give the directories of all nodes. Entries
+    that may be uncommitted are replayed too: a node that was stopped while fetching history, with a segment's worth of
+    them, may report a false difference. History forged identically on all disks passes; `raftpay drill restore --live`
+    compares the ledger with its backup.
     """
     if data and not deep:
         raise click.UsageError("--data goes with --deep: it names the directories to read")
@@ -156,17 +163,17 @@ def _digest_table(outcome: Check) -> Table:
 def _verdict(outcome: Check) -> Iterator[Text]:
     if not outcome.is_balanced:
         yield Text(
-            "The books do not balance: stop paying, and keep the data directories as they are.", style="bold red"
+            "The ledger does not balance: stop payments, and keep the data directories as they are.", style="bold red"
         )
     if not outcome.has_equal_digests:
         yield Text(
-            "The nodes keep different books: stop paying, and keep the data directories as they are.", style="bold red"
+            "The nodes' ledgers differ: stop payments, and keep the data directories as they are.", style="bold red"
         )
     if outcome.unreachable:
         yield Text(f"Not checked (no answer): {', '.join(outcome.unreachable)}.", style="yellow")
     if outcome.is_good:
         count = len(outcome.digests)
         if count == 1:
-            yield Text("Books balanced; one node answered, so there was nothing to compare them with.", style="yellow")
+            yield Text("Ledger balanced; one node answered, so there was nothing to compare it with.", style="yellow")
         else:
-            yield Text(f"Books balanced; {count} nodes compared, digests equal.", style="green")
+            yield Text(f"Ledger balanced; {count} nodes compared, digests equal.", style="green")

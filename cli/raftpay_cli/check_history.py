@@ -80,8 +80,8 @@ def _replay_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     replays = [(archive.node, archive.replay) for archive in checked.archives if archive.replay is not None]
     if not replays:
         return
-    yield "Books rebuilt from snapshot and journal"
-    numbers = ["from entry", "to entry", "known to be\ncommitted to", "segments\ncompared", "books\nat entry"]
+    yield "Ledger rebuilt from snapshot and journal"
+    numbers = ["from entry", "to entry", "known to be\ncommitted to", "segments\ncompared", "compared\nat entry"]
     shown = table("node", *numbers, "", right=numbers)
     for node, made in replays:
         cells = (made.snapshot_index + 1, made.last_index, made.committed_index, made.compared)

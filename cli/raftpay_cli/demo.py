@@ -68,14 +68,20 @@ def demo(settings: Settings, out: Path, payments: int, nodes: str, seed: int, ke
 
     Starts a local cluster, pays a file of payments through it, kills the leader with SIGKILL at a third, restarts it at
     two thirds, and waits until it has caught up. Then every payment is looked up and compared with the file, all
-    balances are recomputed, and the books of all nodes are compared. Exits with 0 only if everything holds. A picture
-    (throughput.svg) and all figures (result.json) stay in DIR. Needs no network.
+    balances are recomputed, and the ledgers of all nodes are compared. A few payments are flawed on purpose, and must
+    be refused. Exits with 0 only if every check passes. Needs no network.
+
+    Gaps and latencies are those that the payer saw, for whole batches. All processes share this machine, so they show
+    how a failover goes, not how fast a cluster is.
+
+    DIR keeps the figures (result.json), a chart (throughput.svg), the input, the refused lines and the nodes' logs.
+    After --keep, `raftpay up --data DIR/cluster` runs that cluster again.
     """
     options = DemoOptions(out, payments=payments, nodes=int(nodes), seed=seed, is_kept=keep)
     with interrupted_by_signals(), _audience() as audience:
         result = run_demo(options, audience)
     code = ExitCode.OK if result.is_good else ExitCode.REFUSED
-    settings.settle(f"What the demo has found is in {out / RESULT_NAME}.", code)
+    settings.settle(f"The demo's results are in {out / RESULT_NAME}.", code)
     emit(msgspec.to_builtins(result), is_json=settings.is_json, table=lambda: shown(result, out))
     return code
 
@@ -155,14 +161,14 @@ def _time_line(result: Result) -> Table:
         (happened.paid_s, "last payment acknowledged", ""),
     ]
     if (silence := happened.silence) is not None:
-        events.append((silence.start_s, "last acknowledgement before the silence", ""))
+        events.append((silence.start_s, "last acknowledgement before the gap", ""))
         events.append((silence.end_s, "first acknowledgement after it", ""))
     made = table(
         "time",
         "since the kill",
         "event",
         right=["time", "since the kill"],
-        title="Time line, from the first acknowledgement",
+        title="Timeline, from the first acknowledgement",
     )
     for at_s, what, style in sorted(events, key=lambda event: event[0]):
         since = f"{(at_s - happened.killed_s) * 1000:+,.0f} ms"
@@ -199,7 +205,7 @@ def _proof(result: Result) -> Table:
 
 def _books(result: Result) -> Table:
     numbers = ["accounts", "debits", "credits"]
-    title = f"Books, the same on {len(result.digests)} nodes" if result.is_good else "Books"
+    title = f"Ledger, the same on {len(result.digests)} nodes" if result.is_good else "Books"
     made = table("currency", *numbers, "", right=numbers, title=title)
     for line in result.books:
         amounts = [_amount(amount, line.currency) for amount in (line.debits_posted, line.credits_posted)]
@@ -215,7 +221,7 @@ def _verdict(result: Result, out: Path) -> Iterator[Text]:
         yield Text(f"The nodes' logs and data are in {out / CLUSTER_NAME}; keep them.", style="red")
     else:
         yield Text(
-            f"All holds: {result.acknowledged:,} payments made once, {result.refused} flawed ones refused, "
+            f"Passed: {result.acknowledged:,} payments made once, {result.refused} flawed ones refused, "
             f"lost {result.lost}, doubled {result.doubled}.",
             style="bold green",
         )

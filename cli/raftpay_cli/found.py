@@ -13,15 +13,15 @@ from raftpay_cli.settings import Settings
 @click.command(cls=Command)
 @pass_settings
 def found(settings: Settings) -> int:
-    """Found the cluster of the cluster.toml: once in its life, when all its nodes run for the first time.
+    """Bootstrap a new cluster with an empty ledger: once, when all its nodes are running for the first time.
 
-    Waits until all founders are up (--deadline). Refused if any node that they can reach has the books of this cluster:
-    then the others fill the nodes with empty directories. Repeating it changes nothing. `raftpay up` and `raftpay demo`
-    do it themselves for clusters that they have created.
+    Repeating it changes nothing, and exits with 0. Exits with 4 if not all nodes are up within --deadline, and with 1
+    if it is refused, for example because a reachable node already has this cluster's data. `raftpay up` and `raftpay
+    demo` bootstrap their own clusters.
     """
     founded = found_cluster(settings.cluster(), deadline_s=settings.deadline_s)
     members = ", ".join(founded.members)
-    told = f"founded, with {members}" if founded.is_new else f"already founded, nothing was changed: {members}"
+    told = f"bootstrapped with {members}" if founded.is_new else f"already bootstrapped, nothing changed: {members}"
     settings.settle(f"{told}.")
     emit(msgspec.to_builtins(founded), is_json=settings.is_json, table=lambda: [told])
     return ExitCode.OK

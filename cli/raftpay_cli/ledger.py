@@ -90,7 +90,7 @@ def not_found(noun: str, event_id: str, settings: Settings) -> int:
     if settings.is_json:
         click.echo("null")
     if settings.is_local:
-        complain(f"the node that answered has no {noun} {event_id!r}, but its books may be old")
+        complain(f"the node that answered has no {noun} {event_id!r}, but its copy of the ledger may be stale")
         return ExitCode.INCOMPLETE
     complain(f"there is no {noun} {event_id!r}")
     return ExitCode.REFUSED

@@ -96,7 +96,9 @@ def say(message: str) -> None:
 def is_wanted(question: str) -> bool:
     """Ask the person at the terminal before something that cannot be undone. For commands with --yes."""
     if not sys.stdin.isatty():
-        raise click.UsageError("there is no terminal to ask on: read the above, then run it again with --yes")
+        raise click.UsageError(
+            "cannot ask for confirmation without a terminal: read the above, then run it again with --yes"
+        )
     return click.confirm(question, err=True)
 
 

@@ -23,7 +23,7 @@ def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
     try:
         for part in parts:
             if file.pread(len(part), offset) != part:
-                raise CorruptionError(f"{name}: what is read back is not what was written, behind byte {offset}")
+                raise CorruptionError(f"{name}: the data read back differs from what was written, after byte {offset}")
             offset += len(part)
             yield
         if file.size() != offset:

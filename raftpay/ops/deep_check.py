@@ -88,8 +88,10 @@ class DeepCheck:
     def _in_memory(self, replays: Mapping[str, Replay]) -> list[str]:
         """Running nodes whose books differ from those on their disks."""
         return [
-            f"{name}: the books in memory after entry {self.common.index} differ from those rebuilt from its snapshot "
-            "and journal"
+            (
+                f"{name}: the ledger in memory after entry {self.common.index} differs from the one rebuilt from its "
+                "snapshot and journal"
+            )
             for name, made in replays.items()
             if made.common is not None and self.common.digests.get(name, made.common[1]) != made.common[1]
         ]
@@ -194,4 +196,4 @@ def _different_states(replays: dict[str, Replay], common_index: int) -> Iterator
     for term, found in digests.items():
         if len(found) > 1:
             sides = " and ".join(", ".join(names) for names in found.values())
-            yield f"the books after entry {common_index} of term {term} differ between {sides}"
+            yield f"the ledgers after entry {common_index} of term {term} differ between {sides}"

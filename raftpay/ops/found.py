@@ -43,9 +43,9 @@ def found(config: ClusterConfig, *, deadline_s: float, settled_s: float = SETTLE
         if time.monotonic() > deadline:
             if may_be_ours:
                 raise OutcomeUnknown(
-                    "the cluster may have been founded, but the answer was lost. Run it again: that is safe"
+                    "the cluster may have been bootstrapped, but the answer was lost. Run it again: that is safe"
                 )
-            raise NotCommitted(f"the cluster is not founded: {answer}")
+            raise NotCommitted(f"the cluster is not bootstrapped: {answer}")
         time.sleep(_PAUSE_S)
 
 
@@ -64,7 +64,7 @@ def try_found(config: ClusterConfig, *, settled_s: float) -> Founded | Unanswere
     founders = sorted(node.name for node in config.nodes.values() if not node.joins)
     down = [name for name in founders if seen[name] is None]
     if down:
-        return f"No answer from {', '.join(down)}; all founders must be up"
+        return f"No answer from {', '.join(down)}; all initial members must be up"
     young = [status.name for status in seen.values() if status is not None and status.uptime_s < settled_s]
     if young:
         return f"{', '.join(young)} started less than {settled_s:g} s ago, and may not have met other nodes yet"

@@ -45,7 +45,7 @@ class Applier:
         """
         proposals, self._proposals = self._proposals, {}
         for index, done in proposals.items():
-            done(None, LeadershipLostError(f"entry {index} was sent, then this node lost the leadership"))
+            done(None, LeadershipLostError(f"entry {index} was sent, then this node lost leadership"))
 
     def advance(self) -> None:
         """Apply some of what is committed. Raises EngineStoppedError if that is impossible (S8, S18)."""

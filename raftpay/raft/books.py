@@ -100,8 +100,8 @@ class Books:
         for index, digest in self._right.items():
             if self._own.get(index, digest) != digest:
                 raise WrongBooksError(
-                    f"the books of {self._name} differ from those of a majority of the members after entry {index}: "
-                    "its memory or its disk has corrupted them. It stops"
+                    f"the ledger of {self._name} has diverged from the majority after entry {index}, so the node "
+                    f"stops. Test its memory and disk, then run `raftpay node rebuild --name {self._name}`"
                 )
 
     @property
@@ -124,9 +124,9 @@ class Books:
             return ""
         differing = ", ".join(doubt.names)
         return (
-            f"the books of {differing} differ after entry {doubt.index}, and no majority agrees: start the members "
-            f"that are down. Or restart {differing}, but none that has logged a corrupt snapshot or log: they then "
-            "read their books from disk again"
+            f"the ledgers of {differing} differ after entry {doubt.index}, and no majority agrees: start the members "
+            f"that are down. If you cannot, restart {differing} to reload their ledgers from disk, except a node that "
+            "has logged a corrupt snapshot or log"
         )
 
 

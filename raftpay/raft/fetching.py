@@ -191,7 +191,7 @@ class Fetching:
             self.run(chain(self.store.receive_file(part, file), self.machine.take_in()), done)
 
     def _wait_for_room(self, error: DiskFullError) -> None:
-        logger.warning("no room for a peer's snapshot, will retry error=%s", error)
+        logger.warning("no disk space for a peer's snapshot, will retry error=%s", error)
         self.not_before_s = now() + RETRY_S
         self.abandon()
 

@@ -48,23 +48,23 @@ class Foundation:
         name, expected = self._options.name, sorted(self._options.founders)
         if sorted(founders) != expected:
             raise MembershipError(
-                f"the cluster file of {name} lists the founders {', '.join(expected)}, this request "
+                f"the cluster file of {name} lists the initial members {', '.join(expected)}, but this request lists "
                 f"{', '.join(sorted(founders))}: give every node the same file"
             )
         if name != expected[0]:
-            raise MembershipError(f"{expected[0]}, the first by name, founds the cluster: ask that node")
+            raise MembershipError(f"{expected[0]}, the first by name, bootstraps the cluster: ask that node")
         hellos = {**self._membership.hellos, name: self._membership.hello(name)}
         # A node that has met one with books belongs to its founding, and says so: see `introduced`.
         belonging = sorted(other for other, hello in hellos.items() if hello.founding_id or not hello.is_fresh)
         if belonging:
             raise MembershipError(
-                f"cluster {self._options.cluster_id} already exists ({', '.join(belonging)} belong to it), and is not "
-                "founded again beside its books. Start the nodes that have them, and mount their volumes: then the "
-                "empty ones are filled automatically. To give up the books, start with another cluster_id"
+                f"cluster {self._options.cluster_id} already exists ({', '.join(belonging)} belong to it), so it is "
+                "not bootstrapped again. Start the nodes that have its data, with their volumes mounted: they refill "
+                "the empty ones. For a new, empty ledger, use another [cluster] id"
             )
         if self.awaited:
             raise MembershipError(
-                f"{name} does not reach {', '.join(self.awaited)}: a cluster is founded when all its founders are up",
+                f"{name} cannot reach {', '.join(self.awaited)}: all initial members must be up for a bootstrap",
                 is_passing=True,
             )
         self._begin_with(founded(expected, hellos, self._options.clients))

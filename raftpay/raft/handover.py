@@ -131,7 +131,7 @@ class Handover:
             # Whether or not everything is committed: that may take the very members that have to be filled.
             connected = [name for name in engine.membership.other_voters if name in engine.stock.reached]
             level = [name for name in connected if engine.match_index(name) == engine.last_index]
-            self._ask("the books of this node may be wrong", level, _DOUBT_EVERY_S)
+            self._ask("this node's ledger may have diverged", level, _DOUBT_EVERY_S)
 
     def look_at_preference(self) -> None:
         """Hand over to a preferred node after a calm time: every voter is there and well, and so is the cluster."""

@@ -67,7 +67,7 @@ class MemberChanges:
         if not self._stock.is_ready:
             raise NotLeaderError(self._stock.leader)
         if self.is_under_way:
-            raise MembershipError("another change of the members is in progress; try again soon", is_passing=True)
+            raise MembershipError("another membership change is in progress; try again soon", is_passing=True)
         self._append(MEMBERS + encode_members(change(self._membership.members)), done)
 
     def _without(self, members: Members, name: str) -> Members:
@@ -78,8 +78,8 @@ class MemberChanges:
         reached, count = self._reached_voters(left), len(voters(left))
         if reached <= count // 2:
             raise MembershipError(
-                f"without {name}, {count} voters are left, of which only {reached} can be reached and have all that "
-                "they promised: the cluster would stand still. Bring one of the others back first"
+                f"without {name}, {count} voters are left, of which only {reached} can be reached and have their "
+                "data: the cluster would lose its majority. Bring one of the others back first"
             )
         return left
 

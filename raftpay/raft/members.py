@@ -120,7 +120,7 @@ def with_member(members: Members, name: str, *, peer: str, client: str) -> Membe
         if address in taken:
             raise MembershipError(f"{address} belongs to {taken[address]}; {name} needs addresses of its own")
     if len(members) >= VOTERS_MAX:
-        raise MembershipError(f"there are {len(members)} members, at most {VOTERS_MAX} can be; remove one first")
+        raise MembershipError(f"there are {len(members)} members, and {VOTERS_MAX} is the maximum; remove one first")
     return {**members, name: Member(peer, client, is_voter=False, incarnation=0, command_version=0)}
 
 

@@ -284,7 +284,7 @@ class RaftNode:
         except (NotLeaderError, MembershipError):
             raise
         except DiskFullError:
-            self.cannot_serve("no room on the disk")
+            self.cannot_serve("the disk is full")
             raise
         except Exception as error:  # noqa: BLE001  as in _guarded; the entry may be on its way
             self._driver.fail(error)
@@ -422,8 +422,8 @@ class RaftNode:
             if self._incarnation != self._engine.log.hard_state.incarnation:
                 self._incarnation = self._engine.log.hard_state.incarnation
                 logger.warning(
-                    "the data directory is an older copy: peers know that this node had acknowledged more. It starts "
-                    "over as a learner, and does not count until it has everything"
+                    "the data directory is an older copy: peers know that this node had acknowledged more. It "
+                    "rejoins as a learner, and votes again once it has caught up"
                 )
             self._transport.set_peers(self.addresses())
 

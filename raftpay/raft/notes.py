@@ -36,7 +36,7 @@ class Notes:
     def to_followers(self) -> LeaderNote:
         if self.books.doubt != self._doubt:
             self._doubt = self.books.doubt
-            logger.critical("nothing is answered: %s", self._doubt or "no more, the books are compared")
+            logger.critical("all requests blocked: %s", self._doubt or "no longer; the ledgers agree again")
         try:
             time_ns = self.time_ns()
         except ClockError:

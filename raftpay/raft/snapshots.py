@@ -123,7 +123,7 @@ class Snapshots:
             if isinstance(error, DiskFullError):
                 self._retry_bytes = length + self.options.log_bytes_max // 10
                 self.not_before_s = now() + RETRY_S
-                logger.warning("no room for a snapshot, will retry error=%s", error)
+                logger.warning("no disk space for a snapshot, will retry error=%s", error)
                 return
             if error is not None:
                 raise error

@@ -135,7 +135,7 @@ class Machine:
         except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
             raise CorruptionError(
                 f"log entry {index}: the command of version {payload[0]} ({len(payload)} bytes) cannot be decoded "
-                f"({error}); the node stops rather than skip it. Rebuild it from a healthy node"
+                f"({error}); the node stops rather than skip it. Refill it from its peers with `raftpay node rebuild`"
             ) from error
 
     def image(self) -> "StateImage":

@@ -210,6 +210,8 @@ def apply_entry(entry: Entry, machine: Machine) -> None:
         try:
             machine.apply(entry.index, entry.payload[1:])
         except AssertionError as error:
-            raise CorruptionError(f"log entry {entry.index} does not continue the books before it: {error}") from error
+            raise CorruptionError(
+                f"log entry {entry.index} does not follow from the ledger before it: {error}"
+            ) from error
     elif kind not in (NO_OP, MEMBERS):
         raise CorruptionError(f"log entry {entry.index} is of the unknown type {kind!r}")

@@ -160,8 +160,8 @@ class JournalItem:
             return known
         if index > self.parts.raft.commit_index:
             raise CorruptionError(
-                f"{self.name}: entry {index} is corrupt, is not known to be committed, and is no longer in memory: "
-                f"this node must not vouch for it. {REBUILD_ADVICE}"
+                f"{self.name}: entry {index} is corrupt, is not known to be committed, and is no longer in memory: it "
+                f"cannot be repaired. {REBUILD_ADVICE}"
             )
         size, but = journal.length_of(index), list[str]()
         while True:

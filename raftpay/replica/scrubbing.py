@@ -96,7 +96,7 @@ class Scrubbing:
         log_line(
             logger,
             logging.INFO,
-            "scrub: all was read again",
+            "scrub: pass complete",
             bytes=report.last_pass_bytes,
             damaged=report.found - found,
             not_repaired=len(self._left),
@@ -112,7 +112,7 @@ class Scrubbing:
             self._is_right(item)
             return
         if not isinstance(error, CorruptionError) and self._disk.exists(item.name):
-            log_line(logger, logging.WARNING, "scrub: not read, tried again in the next pass", error=str(error))
+            log_line(logger, logging.WARNING, "scrub: skipped, will retry in the next pass", error=str(error))
             return
         if item.name not in self._left:
             self._note_found(item.name)
@@ -141,7 +141,7 @@ class Scrubbing:
         """A query or an entry met the damage before a scrub did, and had it repaired."""
         self.report.found += 1
         self.report.repaired += 1
-        log_line(logger, logging.WARNING, "found damaged when it was asked, and made again", file=name)
+        log_line(logger, logging.WARNING, "found damaged during a query, and rebuilt", file=name)
 
     def _note_found(self, _name: str) -> None:
         self.report.found += 1

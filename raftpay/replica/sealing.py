@@ -50,7 +50,7 @@ class Sealing:
             return
         segment = self._ledger.segments()[0]
         # After a restart a node may complete segments that it sealed in its previous life.
-        outcome = "sealed" if segment.number >= self._archive.segments else "sealed before, and the same"
+        outcome = "sealed" if segment.number >= self._archive.segments else "already sealed, and identical"
         self._is_busy = True
         self._background.run(self._steps(segment), lambda error: self._done(segment, outcome, error))
 
@@ -76,7 +76,7 @@ class Sealing:
         self._is_busy = False
         if isinstance(error, DiskFullError):
             self._retry_at_s = self._clock() + _RETRY_S
-            log_line(logger, logging.WARNING, "no room to seal history, tried again later", error=str(error))
+            log_line(logger, logging.WARNING, "no disk space to seal history, will retry", error=str(error))
             return
         if error is not None:
             raise error

@@ -49,8 +49,8 @@ class CommandTime:
             time = self._last + 1
         if time > TIME_MAX - events:
             raise ClockError(
-                f"the time is {time} ns after 1970, and the ledger has room for {TIME_MAX} (the year 2262): set the "
-                "members' clocks right"
+                f"the time is {time} ns after 1970, but the ledger's limit is {TIME_MAX} (the year 2262): correct the "
+                "nodes' clocks"
             )
         self._last, self._last_s = time + max(1, events) - 1, self._steady_s()
         return time

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from raftpay.ledger import Page
 from raftpay.operations import OfAccount, OfAccounts, OfTransfers, Request
 
-BEGIN_AGAIN = "Begin with the first page, and compare what you have with it"
+BEGIN_AGAIN = "Start again at the first page, and compare it with what you have"
 _LINEAGE_END = "."
 
 
@@ -18,8 +18,8 @@ def read_cursor(asked: Request, lineage: int) -> Request:
     found, _, cursor = asked.query.cursor.rpartition(_LINEAGE_END)
     if found != _named(lineage):
         raise ValueError(
-            f"cursor: {asked.query.cursor!r} is from before the books were restored, or the books of this node "
-            f"are, and rows may be missing since. {BEGIN_AGAIN}"
+            f"cursor: {asked.query.cursor!r} belongs to another timeline: the ledger was restored, so rows may be "
+            f"missing. {BEGIN_AGAIN}"
         )
     return replace(asked, query=replace(asked.query, cursor=cursor))
 

@@ -75,8 +75,8 @@ class Questions:
 
     def _give_up(self, call: Call, error: Exception) -> None:
         if isinstance(error, StorageError):
-            log_line(logger, logging.ERROR, "a question met damage, its client was told", error=str(error))
+            log_line(logger, logging.ERROR, "query failed: corrupt data", error=str(error))
         else:
-            logger.error("a question could not be answered, its client was told", exc_info=error)
+            logger.error("query failed", exc_info=error)
         if call.is_open:
-            call.refuse(UNAVAILABLE, f"{self._name} could not answer this question, ask another node: {error}")
+            call.refuse(UNAVAILABLE, f"{self._name} could not answer this query, ask another node: {error}")

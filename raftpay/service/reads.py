@@ -115,7 +115,7 @@ class LinearizableReads:
                     self._refusals.refuse_not_leader(call, self._raft.leader)
             case TimeoutError():
                 for call, _ in served:
-                    call.refuse(UNAVAILABLE, f"no majority confirmed within {self._timeout_s} s who leads; try again")
+                    call.refuse(UNAVAILABLE, f"no majority confirmed the leader within {self._timeout_s} s; try again")
             case asyncio.CancelledError():
                 self._waiting = served + self._waiting
                 return

@@ -89,12 +89,13 @@ class Service:
         since = self._machine.epoch.lost_since(lineage)
         if since is None:
             lost = (
-                "these books do not come from those that this client knows: payments acknowledged there may be missing"
+                "this ledger does not descend from the one that this client knows: payments acknowledged there may "
+                "be missing"
             )
         else:
             at = strftime("%Y-%m-%d %H:%M:%S UTC", gmtime(since // 10**9))
-            lost = f"the books were restored as of {at}: payments acknowledged after that may be missing"
-        return f"{lost}, and one that is missing would be made again. Nothing was written"
+            lost = f"the ledger was restored as of {at}: payments acknowledged after that may be missing"
+        return f"{lost}, and sending one again would pay it again. Nothing was written"
 
     def _log_in(self, call: Call, asked: Token) -> None:
         caller = bearer(asked.token, self._ledger.access)
@@ -102,7 +103,7 @@ class Service:
             call.outlet.identify(caller)
             call.answer(caller.name)
         elif self._raft.is_ready:
-            call.refuse(FORBIDDEN, "the token is unknown, or was taken back: ask an admin for another one")
+            call.refuse(FORBIDDEN, "the token is unknown, or was revoked: ask an admin for another one")
         else:
             call.refuse(UNAVAILABLE, "this node does not know the token, perhaps not yet; ask another one")
 
@@ -128,7 +129,8 @@ class Service:
         if is_old:
             call.refuse(
                 UNAVAILABLE,
-                'the latest payments are in the books of another cluster: use it, or ask with read="local" (--local)',
+                'another cluster has the latest payments: use that one, or read a stale copy with read="local" '
+                "(--local)",
             )
         return is_old
 
@@ -141,7 +143,7 @@ class Service:
             call.refuse(FORBIDDEN, f"{call.caller.name} {TAKEN_BACK}")
             return
         if call.outlet.is_full:
-            call.refuse(OVERLOADED, "this connection has taken too few of its answers; read them, then ask again")
+            call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
             return
         lineage = self._machine.epoch.lineage
         try:

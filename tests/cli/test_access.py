@@ -52,7 +52,7 @@ def test_access_is_given_used_taken_back_and_on_record(tmp_path: Path) -> None:
             assert "name_taken" in again.stderr
             assert "shpo was not in the list" in unknown.stderr
             assert "shpo" not in removed.stderr
-            assert "the token is unknown, or was taken back" in late.stderr
+            assert "the token is unknown, or was revoked" in late.stderr
             assert {result.exit_code for result in (refused, again, oneself)} == {ExitCode.REFUSED}
             # It may have been sent under this id while the token was valid, or by somebody who may.
             assert late.exit_code == named.exit_code == ExitCode.OUTCOME_UNKNOWN
@@ -97,7 +97,7 @@ def test_a_bench_needs_access_to_its_own_accounts_only_once_they_are_open(tmp_pa
                 said += done.stderr
 
             assert codes == [ExitCode.REFUSED, ExitCode.OK, ExitCode.OK], said
-            assert "the first bench takes the role payer for all accounts" in said
+            assert "the first bench needs the role payer for all accounts" in said
             assert all(run["done"] > 0 and not run["errors"] for run in json.loads(done.stdout)["runs"])
 
     run_scenario(scenario)

@@ -128,7 +128,7 @@ def wait_for_payments(client: Client, seconds: float) -> None:
     [
         (["bulk", "--rate", "100"], "bulk sends 8,190 transfers a call; lower --batch"),
         (["bulks"], "'bulks' is not one of"),
-        (["--out", "nowhere/a.json", "--yes"], "nowhere is no folder to write to"),
+        (["--out", "nowhere/a.json", "--yes"], "nowhere is not a writable folder"),
         (["--out", "a.svg", "--yes"], "expected a name that ends in .json"),
         (["compare", "none.json", "none.json"], "'none.json' does not exist"),
         (["compare", "other.json", "other.json"], "other.json has no result of `raftpay bench --out`"),

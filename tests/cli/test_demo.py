@@ -48,7 +48,7 @@ def printed(result: Result) -> str:
 @pytest.mark.parametrize(
     "line",
     [
-        "0.900 s -100 ms last acknowledgement before the silence",
+        "0.900 s -100 ms last acknowledgement before the gap",
         "1.000 s +0 ms n1, leader in term 1, killed (SIGKILL)",
         "1.500 s +500 ms n2 elected leader, term 2",
         "1.750 s +750 ms first acknowledgement after it",
@@ -61,7 +61,7 @@ def printed(result: Result) -> str:
         "EUR 30 12,345.67 12,345.67 ok",
         "JPY 10 5,000 5,000 ok",
         "K n1 killed 1.00 s / E n2 elected 1.50 s",
-        "All holds: 58 payments made once, 2 flawed ones refused, lost 0, doubled 0.",
+        "Passed: 58 payments made once, 2 flawed ones refused, lost 0, doubled 0.",
     ],
 )
 def test_the_report_has_the_figures(line: str) -> None:
@@ -80,7 +80,7 @@ def test_a_check_that_fails_is_named_and_says_where_the_logs_are() -> None:
 
     assert "FAILED: every payment is there: 1 lost: p2" in text
     assert "demo-out/cluster" in text
-    assert "All holds" not in text
+    assert "Passed" not in text
 
 
 def test_a_run_without_a_silence_is_told_too() -> None:
@@ -89,4 +89,4 @@ def test_a_run_without_a_silence_is_told_too() -> None:
     text = printed(msgspec.structs.replace(GOOD, failover=failover, longest_gap=None, longest_gap_ms=None))
 
     assert "silence" not in text
-    assert "All holds" in text
+    assert "Passed" in text

@@ -428,7 +428,7 @@ def test_check_finds_the_books_balanced_and_equal(cluster: LocalCluster) -> None
     assert len({node["digest"] for node in value["nodes"]}) == 1
     francs = [total for node in value["nodes"] for total in node["totals"] if total["currency"] == "CHF"]
     assert [(total["debits_posted"], total["credits_posted"]) for total in francs] == [(1234, 1234)] * 3
-    assert "Books balanced; 3 nodes compared, digests equal." in table.stdout
+    assert "Ledger balanced; 3 nodes compared, digests equal." in table.stdout
 
 
 def test_check_and_status_go_on_without_a_node_and_name_it(cluster: LocalCluster) -> None:
@@ -481,7 +481,7 @@ def test_one_node_answers_from_its_own_books_if_asked_to(cluster: LocalCluster) 
 
     assert shown.exit_code == ExitCode.NOT_COMMITTED
     assert (known.exit_code, unknown.exit_code) == (ExitCode.OK, ExitCode.INCOMPLETE)
-    assert "may be old" in unknown.stderr
+    assert "may be stale" in unknown.stderr
 
 
 def test_a_node_without_a_majority_is_live_but_not_ready(cluster: LocalCluster) -> None:

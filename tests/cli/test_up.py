@@ -288,10 +288,10 @@ def test_a_cluster_that_is_run_by_hand_is_founded_once() -> None:
             nodes.callback(process.kill)
         founded, again = raftpay("found", "--deadline", "60"), raftpay("found", "--json")
 
-    assert (founded.returncode, founded.stdout) == (ExitCode.OK, "founded, with n1, n2, n3\n")
+    assert (founded.returncode, founded.stdout) == (ExitCode.OK, "bootstrapped with n1, n2, n3\n")
     assert (again.returncode, json.loads(again.stdout)) == (
         ExitCode.OK, {"is_new": False, "members": ["n1", "n2", "n3"]}
     )  # fmt: skip
     refused = raftpay("found", "--deadline", "0.1")
     assert refused.returncode == ExitCode.NOT_COMMITTED
-    assert "No answer from n1, n2, n3; all founders must be up" in refused.stderr
+    assert "No answer from n1, n2, n3; all initial members must be up" in refused.stderr

@@ -83,7 +83,7 @@ def test_a_token_works_until_it_is_taken_back_on_open_connections_too(tmp_path: 
                     with pytest.raises(Rejected, match="shop has no access any more"):
                         await twin.lookup_accounts(["a"], read="local", address=address)
             async with AsyncClient(addresses, certificate=tls / "nodes-ca.crt", token=token) as late:
-                with pytest.raises(Rejected, match="the token is unknown, or was taken back"):
+                with pytest.raises(Rejected, match="the token is unknown, or was revoked"):
                     await late.status()
 
     run_scenario(scenario)
@@ -111,7 +111,7 @@ def test_access_that_a_restore_brings_back_ends_before_the_books_open(tmp_path: 
                 with pytest.raises(Rejected, match="thief has no access any more"):
                     await thief.lookup_accounts(["a"])
                 await admin.open_books()
-                with pytest.raises(Rejected, match=r"no access any more|taken back"):
+                with pytest.raises(Rejected, match=r"no access any more|taken back|revoked"):
                     await thief.create_transfer(Transfer("t1", "a", "b", 1))
 
     run_scenario(scenario)
@@ -163,7 +163,7 @@ def test_access_outlives_restarts_from_snapshots(tmp_path: Path) -> None:
             assert await admin.list_access() == listed == [AccessInfo("kept", "reader", ""), AccessInfo("lost", "", "")]
             for token, may_read in ((kept, True), (lost, False)):
                 async with AsyncClient(cluster.config.client_addresses, certificate=tls / "any", token=token) as client:
-                    with contextlib.nullcontext() if may_read else pytest.raises(Rejected, match="taken back"):
+                    with contextlib.nullcontext() if may_read else pytest.raises(Rejected, match="revoked"):
                         assert (await client.lookup_accounts(["a"]))[0] is not None
 
     run_scenario(scenario)

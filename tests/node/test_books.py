@@ -43,7 +43,7 @@ def test_a_node_with_a_flipped_balance_stops_and_does_not_start_again(run_cluste
 
                 assert isinstance(wrong.raft.failure.result(), WrongBooksError)
                 await cluster.close_node(wrong)
-                with pytest.raises(WrongBooksError, match=r"differ from those of a majority .*`raftpay node rebuild`"):
+                with pytest.raises(WrongBooksError, match=r"has diverged from the majority .*`raftpay node rebuild`"):
                     await Node.start(cluster.config, wrong.name)
                 # The others go on, with the right balance.
                 await client.create_transfer(Transfer("last", "payer", "shop", 1))
@@ -71,7 +71,7 @@ def test_where_two_differ_and_the_third_is_away_nothing_is_paid(run_cluster: Run
                     number = leader.replica.ledger.transfer_count
                     await asker.response(asker.send_transfers(Transfer(f"t{number}", "payer", "shop", 1)))
 
-                assert f"the books of {', '.join(sorted([leader.name, wrong.name]))} differ" in leader.raft.waits_for
+                assert f"the ledgers of {', '.join(sorted([leader.name, wrong.name]))} differ" in leader.raft.waits_for
 
                 if remedy == "restart the wrong one":
                     await cluster.close_node(wrong)

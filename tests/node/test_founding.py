@@ -94,7 +94,7 @@ def test_founders_with_empty_disks_found_nothing_beside_later_members_with_the_b
             await cluster.start("n1")
 
             await until(lambda: cluster.nodes["n1"].raft.founding_id == cluster.nodes["n4"].raft.founding_id)
-            with pytest.raises(MembershipError, match="not founded again beside its books"):
+            with pytest.raises(MembershipError, match="not bootstrapped again"):
                 cluster.try_found()
             if are_replaced:  # One disk of three: n1 is filled, and the cluster goes on.
                 await until(lambda: cluster.nodes["n1"].raft.is_voter)

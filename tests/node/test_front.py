@@ -258,7 +258,7 @@ def test_questions_in_flight_are_refused_once_too_many_answers_wait(run_cluster:
             refused = [response.error for response in responses if response.error is not None]
             assert 20 < len(refused) < 230
             assert {(error.code, error.message) for error in refused} == {
-                ("overloaded", "this connection has taken too few of its answers; read them, then ask again")
+                ("overloaded", "too many unread responses on this connection; read them, then try again")
             }
             assert (await client.call("status"))["role"] == "leader"
 

@@ -231,7 +231,7 @@ def test_a_leader_without_a_majority_answers_no_linearizable_question(run_cluste
             refused = await client.refusal("lookup_accounts", ["alice"])
             (alice,) = await client.call("lookup_accounts", ["alice"], "local")
 
-            assert refused == ("unavailable", "no majority confirmed within 0.2 s who leads; try again")
+            assert refused == ("unavailable", "no majority confirmed the leader within 0.2 s; try again")
             assert alice["id"] == "alice"
 
     run_scenario(scenario)
@@ -326,7 +326,7 @@ def test_a_question_that_fails_is_refused_alone(run_cluster: RunCluster) -> None
             refused = (await client.response(failing)).error
             assert refused is not None
             assert refused.code == "unavailable"
-            assert f"{leader.name} could not answer this question, ask another node: " in refused.message
+            assert f"{leader.name} could not answer this query, ask another node: " in refused.message
             answers = [await client.result(before), await client.result(behind), await other.call(*asked)]
             assert [alice["debits_posted"] for (alice,) in answers] == [420, 420, 420]
 

@@ -355,7 +355,7 @@ def test_a_lookup_file_that_is_mended_for_a_question_is_counted_and_logged(
 
             assert [transfer["id"] for transfer in page["items"]] == [f"t{number}" for number in range(50)]
             assert (node.replica.scrubbing.report.found, node.replica.scrubbing.report.repaired) == (1, 1)
-            assert "found damaged when it was asked, and made again" in caplog.text
+            assert "found damaged during a query, and rebuilt" in caplog.text
 
     run_scenario(scenario)
 

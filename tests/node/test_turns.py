@@ -67,7 +67,7 @@ def test_a_question_that_raises_is_the_only_one_refused() -> None:
         refused, answered = client.messages()
         assert refused.error is not None
         assert refused.error.code == "unavailable"
-        assert refused.error.message == "n1 could not answer this question, ask another node: a sum is too large"
+        assert refused.error.message == "n1 could not answer this query, ask another node: a sum is too large"
         assert answered.error is None
 
     run_scenario(scenario)

@@ -145,7 +145,7 @@ def test_a_single_node_is_summed_but_its_books_are_not_called_the_same_as_others
     with listening(SpokenNode([(7, "aa")])) as addresses:
         checked = CliRunner().invoke(root, ["--address", addresses["n1"], "--address", NOWHERE, "check"])
 
-    assert "one node answered, so there was nothing to compare them with" in checked.stdout
+    assert "one node answered, so there was nothing to compare it with" in checked.stdout
     assert checked.exit_code == ExitCode.NOT_COMMITTED
 
 
@@ -169,8 +169,8 @@ def test_a_server_of_another_kind_is_no_node_and_said_to_be_none() -> None:
 @pytest.mark.parametrize(
     ("second", "debits", "said", "failing"),
     [
-        ("bb", 500, "The nodes keep different books", "has_equal_digests"),
-        ("aa", 499, "The books do not balance", "is_balanced"),
+        ("bb", 500, "ledgers differ", "has_equal_digests"),
+        ("aa", 499, "The ledger does not balance", "is_balanced"),
     ],
 )
 def test_the_command_ends_with_1_on_any_difference(second: str, debits: int, said: str, failing: str) -> None:

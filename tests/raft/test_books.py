@@ -79,7 +79,7 @@ def test_where_two_differ_and_one_is_away_nothing_is_answered_until_it_is_back(g
     assert group.heartbeat("n2") == []
     clock.now_s += 1.5
 
-    assert group.members["n1"].doubt.startswith("the books of n1, n2 differ after entry 10, and no majority agrees")
+    assert group.members["n1"].doubt.startswith("the ledgers of n1, n2 differ after entry 10, and no majority agrees")
 
     assert group.members["n1"].may_be_wrong
     assert group.heartbeat("n2") == []

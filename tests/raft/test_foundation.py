@@ -66,7 +66,7 @@ def test_an_act_that_is_repeated_changes_nothing(new: Lab) -> None:
 def test_a_founder_that_is_not_there_puts_the_act_off(new: Lab) -> None:
     new.kill("n3")
 
-    with pytest.raises(MembershipError, match="n1 does not reach n3: a cluster is founded when all") as refused:
+    with pytest.raises(MembershipError, match="n1 cannot reach n3: all initial members must be up") as refused:
         new.found()
 
     assert refused.value.is_passing
@@ -76,8 +76,12 @@ def test_a_founder_that_is_not_there_puts_the_act_off(new: Lab) -> None:
 @pytest.mark.parametrize(
     ("name", "founders", "reason"),
     [
-        ("n2", ["n1", "n2", "n3"], "n1, the first by name, founds the cluster"),
-        ("n1", ["n1", "n2"], "lists the founders n1, n2, n3, this request n1, n2: give every node the same file"),
+        ("n2", ["n1", "n2", "n3"], "n1, the first by name, bootstraps the cluster"),
+        (
+            "n1",
+            ["n1", "n2"],
+            "lists the initial members n1, n2, n3, but this request lists n1, n2: give every node the same file",
+        ),
     ],
 )
 def test_an_act_that_two_nodes_could_understand_differently_is_refused(
@@ -154,14 +158,14 @@ def test_a_majority_with_empty_disks_does_not_begin_anew_without_the_one_that_ha
         lab.wipe_stopped(name)
 
     lab.run_s(5.0)
-    with pytest.raises(MembershipError, match="does not reach n3"):
+    with pytest.raises(MembershipError, match="cannot reach n3"):
         lab.found()
 
     # Nor with it: of three disks two are gone, which no promise covers, and nobody must pretend otherwise.
     lab.start("n3")
     lab.connect_all()
     lab.run_s(5.0)
-    with pytest.raises(MembershipError, match="is not founded again beside its books"):
+    with pytest.raises(MembershipError, match="is not bootstrapped again"):
         lab.found()
     assert lab.leader() is None
     assert voters(lab, "n1") == []

@@ -170,7 +170,7 @@ def test_s10_a_second_change_is_refused_until_the_first_is_applied(lab: Lab) -> 
     engine = lab.elect("n1")
     add(lab, "n4")
 
-    with pytest.raises(MembershipError, match="another change of the members is in progress"):
+    with pytest.raises(MembershipError, match="another membership change is in progress"):
         add(lab, "n5")
     lab.settle()
     add(lab, "n5")
@@ -274,7 +274,7 @@ def test_a_change_that_would_leave_no_majority_within_reach_is_refused(lab: Lab)
     lab.kill("n2")
     lab.kill("n3")
 
-    with pytest.raises(MembershipError, match="of which only 1 can be reached and have all that they promised"):
+    with pytest.raises(MembershipError, match="of which only 1 can be reached and have their data"):
         engine.changes.remove("n4", nothing)
 
 
@@ -285,7 +285,7 @@ def test_a_removal_does_not_count_on_a_disk_that_has_just_been_replaced(lab: Lab
     lab.settle()
     lab.wipe("n2")
 
-    with pytest.raises(MembershipError, match="2 voters are left, of which only 1 can be reached and have all"):
+    with pytest.raises(MembershipError, match="2 voters are left, of which only 1 can be reached and have their data"):
         engine.changes.remove("n3", nothing)
 
     lab.run_s(1.0)

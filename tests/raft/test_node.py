@@ -196,7 +196,7 @@ def test_a_proposal_without_a_majority_ends_as_unknown(tmp_path: Path) -> None:
             if member is not leader:
                 await member.raft.stop()
 
-        with pytest.raises(LeadershipLostError, match="was sent, then this node lost the leadership"):
+        with pytest.raises(LeadershipLostError, match="was sent, then this node lost leadership"):
             await leader.raft.propose(b"money")
 
     with_group(tmp_path, test)

@@ -37,7 +37,7 @@ def test_the_gap_is_filled_and_nothing_is_paid_twice(tmp_path: Path) -> None:
                 raftpay("open", "--config", str(restored), "--yes")
 
                 # A program that still runs would pay again what it does not find.
-                with pytest.raises(BooksRestored, match=r"the books were restored as of .* new client"):
+                with pytest.raises(BooksRestored, match=r"the ledger was restored as of .* new client"):
                     client.create_transfer(Transfer("t", "a", "b", 1))
                 again = pay_file(PayOptions(made.payments, new.addresses, workers=2))
 

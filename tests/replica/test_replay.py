@@ -179,7 +179,7 @@ def test_an_entry_behind_all_that_is_sealed_must_be_the_same_on_all_nodes(tmp_pa
     assert together.differences == [
         f"1 entries with the same index and term differ between n1 and n3, first entry {LAST} of term 1",
         f"1 entries with the same index and term differ between n2 and n3, first entry {LAST} of term 1",
-        f"the books after entry {LAST} of term 1 differ between n1, n2 and n3",
+        f"the ledgers after entry {LAST} of term 1 differ between n1, n2 and n3",
     ]
 
 
@@ -213,7 +213,7 @@ def test_what_a_running_node_has_in_memory_must_be_what_its_disk_gives(tmp_path:
 
     assert (archive.problems, same.differences) == ([], [])
     assert other.differences == [
-        f"n1: the books in memory after entry {LAST} differ from those rebuilt from its snapshot and journal"
+        f"n1: the ledger in memory after entry {LAST} differs from the one rebuilt from its snapshot and journal"
     ]
 
 
@@ -226,7 +226,7 @@ def test_the_command_says_what_it_replayed_and_ends_with_1_on_a_changed_snapshot
     told = CliRunner().invoke(root, ["check", "--deep", "--data", str(good), "--json"])
 
     assert (whole.exit_code, changed.exit_code) == (0, 1)
-    assert "Books rebuilt from snapshot and journal" in whole.stdout
+    assert "Ledger rebuilt from snapshot and journal" in whole.stdout
     assert "do not follow from the transfers" in " ".join(changed.stdout.split())
     (replayed,) = msgspec.json.decode(told.stdout)["history"]["nodes"]
     assert replayed["replay"] == {

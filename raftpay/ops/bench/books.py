@@ -30,7 +30,7 @@ async def open_accounts(client: AsyncClient, count: int) -> None:
     except Rejected as error:
         # Who is limited to these accounts may use them, but not open them, because they can be overdrawn.
         raise Rejected(
-            f"the first bench takes the role payer for all accounts: it opens {PREFIX}… ({error})"
+            f"the first bench needs the role payer for all accounts: it opens {PREFIX}… ({error})"
         ) from error
     for _, refused in opened.refused():
         raise Rejected(f"the ledger refuses the accounts {PREFIX}…: {refused.result.wire_name}")

@@ -227,8 +227,8 @@ def _refusals(
 ) -> Finding:
     faults = {
         "not refused": [name for name in expected if name not in refused],
-        "refused without need": [name for name in refused if name not in expected],
-        "in the ledger all the same": [name for name in expected if held[name] is not None],
+        "wrongly refused": [name for name in refused if name not in expected],
+        "wrongly accepted": [name for name in expected if held[name] is not None],
     }
     reasons = ", ".join(f"{count} {result}" for result, count in sorted(Counter(refused.values()).items()))
     said = f"{len(refused):,} of {flawed:,} expected" + (f": {reasons}" if reasons else "")
@@ -269,7 +269,7 @@ def _books(paid: Sequence[Line], observed: Observed) -> Iterator[Finding]:
             if not _is_balanced_at(found.get(currency), sums[currency]):
                 wrong.append(f"{node.name} {currency}")
     yield _finding(
-        "books balanced on every node", wrong, f"{len(books.nodes)} nodes, {len(sums)} currencies", "unbalanced"
+        "ledger balanced on every node", wrong, f"{len(books.nodes)} nodes, {len(sums)} currencies", "unbalanced"
     )
     equal = books.has_equal_digests and not books.unreachable
     shown = ", ".join(f"{name} {digest[:12]}" for name, digest in books.digests.items())

@@ -117,7 +117,7 @@ def picture(result: Result) -> str:
     """The SVG of a result."""
     count, gap = result.setting.payments, result.longest_gap_ms
     overall = result.payments_per_s.overall or 0.0
-    verdict = "books balanced · digests equal" if result.is_good else "CHECKS FAILED"
+    verdict = "ledger balanced · digests equal" if result.is_good else "CHECKS FAILED"
     return render(
         result.throughput,
         result.marks,
@@ -137,7 +137,7 @@ def _play(options: DemoOptions, audience: Audience, sample: Sample, directory: P
         _open_accounts(options, cluster, sample)
         audience.say(f"paying {sample.payments} with {options.workers} workers, {options.batch} payments a request")
         paying, moments, summary = _pay(options, audience, cluster, sample)
-        audience.say("all answered; proving the books from the file")
+        audience.say("all answered; checking the ledger against the file")
         sheet = read_sheet(sample.accounts, sample.payments)
         addresses = {name: cluster.address(name) for name in cluster.names}
         # Walk the ledger of the node that was killed: it is the most likely to be wrong.

@@ -102,7 +102,7 @@ class Failover:
             leading = (status for status in self._survivors(moments) if status.role == "leader")
             return next((status for status in leading if status.term > moments.term_before), None)
 
-        complaint = f"nobody is elected after {moments.killed}"
+        complaint = f"no leader was elected after {moments.killed}"
         status = self._cluster.wait(elected, ELECTION_TIMEOUT_S, complaint, pause_s=_ELECTION_POLL_S)
         moments.elected, moments.term, moments.elected_at = status.name, status.term, time.monotonic()
 

@@ -160,7 +160,7 @@ def test_a_balance_that_is_not_the_sum_of_the_file_is_named(accounts: list[Accou
 def test_a_trial_balance_that_is_off_is_named_with_its_node(wrong: NodeBooks, said: str) -> None:
     proof = prove(SHEET, REFUSED, replace(ALL_WELL, books=books(node("n1"), wrong, node("n3"))), flawed=1)
 
-    assert failed(proof) == {"books balanced on every node": said}
+    assert failed(proof) == {"ledger balanced on every node": said}
 
 
 def test_a_node_that_does_not_answer_proves_nothing() -> None:
@@ -168,7 +168,7 @@ def test_a_node_that_does_not_answer_proves_nothing() -> None:
 
     proof = prove(SHEET, REFUSED, replace(ALL_WELL, books=books(node("n1"), node("n2"), silent)), flawed=1)
 
-    assert failed(proof).keys() == {"books balanced on every node", "digests equal on every node"}
+    assert failed(proof).keys() == {"ledger balanced on every node", "digests equal on every node"}
 
 
 def test_digests_that_differ_are_shown() -> None:
@@ -183,7 +183,7 @@ def test_digests_that_differ_are_shown() -> None:
     ("refused", "flawed", "part"),
     [
         ({}, 1, "0 of 1 expected; not refused: p4"),
-        ({"p4": "amount_invalid", "p1": "exceeds_credits"}, 1, "refused without need: p1"),
+        ({"p4": "amount_invalid", "p1": "exceeds_credits"}, 1, "wrongly refused: p1"),
         # The file has fewer flawed lines than it was made with.
         (REFUSED, 2, "1 of 2 expected: 1 amount_invalid"),
     ],
@@ -201,7 +201,7 @@ def test_a_flawed_line_that_is_in_the_ledger_all_the_same_is_named() -> None:
 
     proof = prove(SHEET, REFUSED, replace(ALL_WELL, looked_up=[*ALL_WELL.looked_up[:3], smuggled]), flawed=1)
 
-    assert "in the ledger all the same: p4" in failed(proof)["flawed lines are refused, no others"]
+    assert "wrongly accepted: p4" in failed(proof)["flawed lines are refused, no others"]
 
 
 def test_a_doctored_file_is_found_out() -> None:
@@ -212,7 +212,7 @@ def test_a_doctored_file_is_found_out() -> None:
     assert failed(proof).keys() == {
         "each as the file has it",
         "balances = sums of the file",
-        "books balanced on every node",
+        "ledger balanced on every node",
     }
 
 
