@@ -138,6 +138,19 @@ class HardStateFile:
         """Durable on return. Raises like `save`."""
         self._replace(msgspec.structs.replace(self._body, promises=promises))
 
+    def is_on_disk(self) -> bool:
+        """Whether the file still holds this state. Raises StorageError if the disk does not answer."""
+        if not self._disk.exists(HARD_STATE_NAME):
+            return False
+        try:
+            return _decode(read_whole(self._disk, HARD_STATE_NAME), self._body.cluster_id) == self._body
+        except (CorruptionError, FormatVersionError, DataDirectoryError):
+            return False
+
+    def save_again(self) -> None:
+        """Write this state over whatever is there. Raises like `save`."""
+        self._replace(self._body)
+
     def _replace(self, body: _Body) -> None:
         if self._failure is not None:
             raise StorageError(f"the hard state is not saved after an error: {self._failure}")

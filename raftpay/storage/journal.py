@@ -35,7 +35,7 @@ from raftpay.storage.records import (
 from raftpay.storage.recovery import Recovery, recover
 from raftpay.storage.reserve import Reserve
 from raftpay.storage.scrub import SegmentReading
-from raftpay.storage.segment import RESET_NAME, JournalSegment, erase, segment_name
+from raftpay.storage.segment import RESET_NAME, JournalSegment, erase, first_segment, segment_name
 from raftpay.storage.sync_job import SyncGate, SyncJob
 
 __all__ = ["Entry", "Journal", "JournalOptions", "SyncJob"]
@@ -119,7 +119,7 @@ class Journal:
             if not segments:
                 header = SegmentHeader(cluster, marks.now.first_segment, 1, 0)
                 size = min(options.first_segment_bytes, options.segment_bytes)
-                segments = [_new_segment(disk, header, marks.now.salt, size)]
+                segments = [first_segment(disk, header, marks.now.salt, size)]
         except StorageError:
             marks.close()
             raise
@@ -192,6 +192,14 @@ class Journal:
     def segment_numbers(self) -> list[int]:
         """The numbers of the existing segments, oldest first."""
         return [segment.number for segment in self._segments]
+
+    @property
+    def segments(self) -> Sequence[JournalSegment]:
+        return self._segments
+
+    @property
+    def marks_file(self) -> DiskFile:
+        return self._marks.file
 
     def reading(self, number: int) -> SegmentReading | None:
         """What a segment must have on disk, for a read in another thread; None if the segment is gone."""
@@ -587,13 +595,3 @@ class Journal:
                 self._obsolete = []
                 if len(self._discards) > 8:
                     self._discards.pop(0)()  # done long ago
-
-
-def _new_segment(disk: Disk, header: SegmentHeader, salt: int, size: int) -> JournalSegment:
-    """The first segment of a new journal, durable."""
-    preparation = disk.prepare(segment_name(header.number), size)
-    file = preparation.take()
-    file.pwrite(header.encode(), 0)
-    file.fdatasync()
-    disk.fsync_folder("journal")
-    return JournalSegment(file, header, salt, is_linked=True)

@@ -110,5 +110,9 @@ class Marks:
     def _write(self, place: int) -> None:
         self._file.pwrite(self.now.encode(), place * MARKS_SLOT_BYTES)
 
+    @property
+    def file(self) -> DiskFile:
+        return self._file
+
     def close(self) -> None:
         self._file.close()

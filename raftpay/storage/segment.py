@@ -1,14 +1,14 @@
 """One segment of the journal: a preallocated file of records, and the positions of its entries in memory.
 
 A segment knows bytes and positions. The journal decides which segment is written, what is synced, and what happens at
-its end; recovery judges corrupt ones. Only these two use it.
+its end; recovery judges corrupt ones. watch.py checks that the file is still there.
 """
 
 from array import array
 from bisect import bisect_right
 
 from raftpay.errors import DamagedFileError, UnreadableError
-from raftpay.storage.disk import ZERO_SLICE_BYTES, DiskFile
+from raftpay.storage.disk import ZERO_SLICE_BYTES, Disk, DiskFile
 from raftpay.storage.records import (
     REBUILD_ADVICE,
     SEGMENT_HEADER_BYTES,
@@ -127,3 +127,13 @@ class JournalSegment:
                 )
             payloads.append(payload)
         return payloads
+
+
+def first_segment(disk: Disk, header: SegmentHeader, salt: int, size: int) -> JournalSegment:
+    """The first segment of a new journal, durable."""
+    preparation = disk.prepare(segment_name(header.number), size)
+    file = preparation.take()
+    file.pwrite(header.encode(), 0)
+    file.fdatasync()
+    disk.fsync_folder("journal")
+    return JournalSegment(file, header, salt, is_linked=True)
