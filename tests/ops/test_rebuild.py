@@ -1,5 +1,7 @@
 """A node's data put aside, and what refuses it."""
 
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -27,7 +29,7 @@ def cluster_file(tmp_path: Path) -> Path:
     return path
 
 
-def test_what_is_put_aside_is_kept_whole_and_the_directory_is_gone(cluster_file: Path) -> None:
+def test_what_is_put_aside_is_kept_whole_and_the_directory_is_empty(cluster_file: Path) -> None:
     config = load(cluster_file)
     data = config.node("n1").data
     DataDirectory.open(data, cluster_id=config.cluster_id, node_name="n1").close()
@@ -38,7 +40,7 @@ def test_what_is_put_aside_is_kept_whole_and_the_directory_is_gone(cluster_file:
     assert aside is not None
     assert aside.parent == data.parent
     assert sorted(path.name for path in aside.iterdir()) == ["identity", "journal", "lock"]
-    assert not data.exists()
+    assert list(data.iterdir()) == []
     assert put_aside(config, "n1", leader_within_s=None) is None
 
 
@@ -88,3 +90,23 @@ def test_the_advice_starts_the_node_under_whoever_runs_the_others(cluster_file: 
 
     assert f"raftpay node run --config {cluster_file} --name n1" in alone
     assert f"raftpay local start n1 --data {cluster_file.parent}" in advice()
+
+
+def test_a_mount_point_keeps_the_old_data_inside_and_takes_a_node_again(cluster_file: Path) -> None:
+    config = load(cluster_file)
+    data = config.node("n1").data
+    DataDirectory.open(data, cluster_id=config.cluster_id, node_name="n1").close()
+    for name in ("journal", "lost+found", "rebuild-unfinished", "rebuild-unfinished/snapshots"):
+        (data / name).mkdir()
+    mounted = ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount --bind "$0" "$0" && exec "$@"', data]
+    if subprocess.run([*mounted, "true"], capture_output=True).returncode:
+        pytest.skip("needs a mount namespace")
+    words = ["node", "rebuild", "--config", cluster_file, "--name", "n1", "--force"]
+
+    subprocess.run([*mounted, sys.executable, "-m", "raftpay_cli", *words], check=True, timeout=60)
+
+    (aside,) = data.glob("aside-*")
+    assert sorted(path.name for path in aside.iterdir()) == ["identity", "journal", "snapshots"]
+    assert sorted(path.name for path in data.iterdir()) == [aside.name, "lock", "lost+found"]
+    assert put_aside(config, "n1", leader_within_s=None) is None
+    DataDirectory.open(data, cluster_id=config.cluster_id, node_name="n1").close()
