@@ -14,7 +14,7 @@ from raftpay_cli.settings import Settings
 
 
 @click.command(cls=Command)
-@click.option("--cluster", "cluster_id", required=True, metavar="ID", help="The name of the cluster, for all its life.")
+@click.option("--cluster", "cluster_id", required=True, metavar="ID", help="The permanent name of the cluster.")
 @click.option(
     "--node", "nodes", required=True, multiple=True, metavar="NAME=HOST", help="A node, and where it is reached."
 )
@@ -25,9 +25,10 @@ from raftpay_cli.settings import Settings
 def init(
     settings: Settings, cluster_id: str, nodes: tuple[str, ...], folder: Path | None, peer_port: int, client_port: int
 ) -> int:
-    """Make the files of a new cluster on three or five machines: cluster.toml, certificates, a folder for each host.
+    """Create the files of a new cluster on three or five hosts: cluster.toml, certificates, a folder for each host.
 
-    HOST is a name, an IPv4 or an IPv6 address. Copy each folder to its host, start the nodes, then found the cluster.
+    HOST is a name, an IPv4 or an IPv6 address. A node given by name listens on IPv4: for IPv6, change `peer_listen` and
+    `client_listen` to [::]. Copy each folder to its host, start the nodes, then run `raftpay found`.
 
     \b
     raftpay init --cluster pay --node n1=host1 --node n2=host2 --node n3=host3
@@ -49,5 +50,5 @@ def init(
     say("Copy each folder to its host, and start the node there:")
     for name in made:
         say(f"  on {hosts[name]}: raftpay node run --config {name}/cluster.toml --name {name}")
-    say(f"Then found the cluster, from here: raftpay found --config {os.path.relpath(directory / 'cluster.toml')}")
+    say(f"Then bootstrap the cluster, from here: raftpay found --config {os.path.relpath(directory / 'cluster.toml')}")
     return ExitCode.OK

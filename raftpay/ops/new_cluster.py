@@ -76,7 +76,8 @@ def _render(cluster_id: str, hosts: Mapping[str, str], peer_port: int, client_po
         "[tls]",
     ]
     on_host: dict[str, int] = {}
-    for name, host in hosts.items():
+    for name, given in hosts.items():
+        host = _bare(name, given)
         offset = on_host[host] = on_host.get(host, -1) + 1
         peer, client = peer_port + offset, client_port + offset
         shown = f"[{host}]" if _is_ipv6(host) else host
@@ -88,6 +89,17 @@ def _render(cluster_id: str, hosts: Mapping[str, str], peer_port: int, client_po
             lines += [f'peer_listen = "{every}:{peer}"', f'client_listen = "{every}:{client}"']
         lines += [f'data = "data-{name}"']
     return "\n".join(lines) + "\n"
+
+
+def _bare(name: str, host: str) -> str:
+    """The host without the brackets of an IPv6 address. Raises ConfigError if it is more than a host."""
+    bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+    if not _is_ipv6(bare) and set(host) & set("[]:/"):
+        raise ConfigError(
+            f"--node {name}={host}: expected a host name, an IPv4 or an IPv6 address, without a port. "
+            "--peer-port and --client-port set the ports"
+        )
+    return bare
 
 
 def _is_ipv6(host: str) -> bool:
