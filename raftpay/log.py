@@ -7,10 +7,18 @@ up, so that a program that uses raftpay as a library keeps its own logging.
 
 import json
 import logging
+import os
+import queue
+import select
+import threading
 import time
-from typing import Final, TextIO
+from typing import Final
 
 _FIELDS: Final = "raftpay_fields"
+# Lines that may wait for a slow reader; further ones are dropped and counted.
+LINES_WAITING_MAX: Final = 10_000
+# How long a process that ends waits for its last lines to be written.
+FLUSH_TIMEOUT_S: Final = 2.0
 
 
 def log_line(logger: logging.Logger, level: int, message: str, **fields: object) -> None:
@@ -38,12 +46,74 @@ def _shown(value: object) -> str:
     return text if text and text.isprintable() and not set(text) & set(" \"'=") else json.dumps(text)
 
 
-def log_to(stream: TextIO, level: int = logging.INFO) -> logging.Handler:
-    """Send raftpay's log lines to the stream. Returns the handler, which can be removed again."""
-    handler = logging.StreamHandler(stream)
+class BackgroundHandler(logging.Handler):
+    """Writes lines to a descriptor from a thread, so that a full pipe or disk never holds up the one who logs.
+
+    Lines that cannot be written are lost; the log says how many once it works again.
+    """
+
+    def __init__(self, fd: int) -> None:
+        super().__init__()
+        self._fd = fd
+        # An event is set once everything before it has been written; None ends the thread.
+        self._lines: queue.SimpleQueue[bytes | threading.Event | None] = queue.SimpleQueue()
+        # Each only grows, and is written by one thread at a time: not queued, not written, reported.
+        self._dropped = self._failed = self._reported = 0
+        self._is_mid_line = False
+        threading.Thread(target=self._run, name="raftpay log", daemon=True).start()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        if self._lines.qsize() >= LINES_WAITING_MAX:
+            self._dropped += 1
+            return
+        try:
+            self._lines.put(self._encoded(record))
+        except (TypeError, ValueError):  # The arguments do not fit the message.
+            self._dropped += 1
+
+    def wait_written(self, timeout_s: float = FLUSH_TIMEOUT_S) -> bool:
+        """Wait for the lines logged so far. False if the reader does not take them in time."""
+        written = threading.Event()
+        self._lines.put(written)
+        return written.wait(timeout_s)
+
+    def close(self) -> None:
+        self._lines.put(None)
+        super().close()
+
+    def _encoded(self, record: logging.LogRecord) -> bytes:
+        return f"{self.format(record)}\n".encode(errors="backslashreplace")
+
+    def _run(self) -> None:
+        while (line := self._lines.get()) is not None:
+            if isinstance(line, threading.Event):
+                line.set()
+            elif not self._try_write(line):
+                self._failed += 1
+            elif lost := self._dropped + self._failed - self._reported:
+                note = {"name": "raftpay.node", "levelname": "WARNING", "msg": f"log lines were lost count={lost}"}
+                if self._try_write(self._encoded(logging.makeLogRecord(note))):
+                    self._reported += lost
+
+    def _try_write(self, line: bytes) -> bool:
+        """Not through sys.stderr: a thread that is stuck there holds its lock."""
+        rest = b"\n" + line if self._is_mid_line else line
+        while rest:
+            try:
+                rest = rest[os.write(self._fd, rest) :]
+            except BlockingIOError:
+                select.select([], [self._fd], [])
+            except OSError:
+                return False
+            else:
+                self._is_mid_line = bool(rest)
+        return True
+
+
+def log_through(handler: logging.Handler, level: int = logging.INFO) -> None:
+    """Send raftpay's log lines to the handler, and nowhere else."""
     handler.setFormatter(LineFormatter())
     root = logging.getLogger("raftpay")
     root.addHandler(handler)
     root.setLevel(level)
     root.propagate = False
-    return handler

@@ -2,12 +2,13 @@
 
 import io
 import logging
+import os
 import re
 from collections.abc import Iterator
 
 import pytest
 
-from raftpay.log import LineFormatter, log_line, log_to
+from raftpay.log import BackgroundHandler, LineFormatter, log_line, log_through
 
 
 @pytest.fixture
@@ -15,7 +16,8 @@ def logged() -> Iterator[io.StringIO]:
     stream = io.StringIO()
     root = logging.getLogger("raftpay")
     before = (root.level, root.propagate)
-    handler = log_to(stream)
+    handler = logging.StreamHandler(stream)
+    log_through(handler)
     yield stream
     root.removeHandler(handler)
     root.setLevel(before[0])
@@ -68,3 +70,38 @@ def test_a_plain_record_is_formatted_too() -> None:
     record = logging.LogRecord("other", logging.ERROR, __file__, 1, "a %s", ("b",), None)
 
     assert LineFormatter().format(record).endswith("Z ERROR other a b")
+
+
+def test_a_reader_that_hangs_costs_lines_and_is_told_how_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftpay.log.LINES_WAITING_MAX", 10)
+    reading, writing = os.pipe()
+    handler = BackgroundHandler(writing)
+    handler.setFormatter(LineFormatter())
+
+    for _ in range(100):
+        handler.handle(logging.makeLogRecord({"name": "raftpay", "msg": "x" * 100_000}))
+    assert not handler.wait_written(0.01)
+
+    kept = lost = 0
+    with open(reading) as reader, open(writing):
+        while kept + lost < 100:
+            _, is_note, count = reader.readline().partition("log lines were lost count=")
+            kept, lost = kept + (not is_note), lost + int(count or 0)
+        assert handler.wait_written(60)
+    handler.close()
+    assert kept + lost == 100
+    assert 10 <= kept <= 11
+
+
+def test_a_full_disk_costs_lines_and_nothing_else(capfd: pytest.CaptureFixture[str]) -> None:
+    with open("/dev/full", "w") as full:
+        handler = BackgroundHandler(full.fileno())
+
+        handler.handle(logging.makeLogRecord({"msg": "lost"}))
+        assert handler.wait_written(60)
+        os.dup2(2, full.fileno())
+        handler.handle(logging.makeLogRecord({"msg": "kept"}))
+        assert handler.wait_written(60)
+
+    handler.close()
+    assert capfd.readouterr().err == "kept\nlog lines were lost count=1\n"

@@ -1,11 +1,14 @@
 """`raftpay node …`: one member of a cluster, as a process."""
 
 import os
+import signal
 from collections.abc import Callable
+from pathlib import Path
 
 import click
 
-from raftpay.ops.probe import doubt_of, silence_of, wait_for
+from raftpay.errors import ConfigError
+from raftpay.ops.probe import silence_of, unreadiness_of, wait_for
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import complain
@@ -27,8 +30,12 @@ def node() -> None:
 def run(settings: Settings, name: str, die_with_parent: tuple[int, int] | None) -> int:
     """Run a node until SIGTERM or Ctrl-C, logging to stderr.
 
-    It then hands over leadership and stops cleanly; a second signal ends it at once, which loses nothing.
+    It then hands over leadership and stops cleanly; a second signal ends it at once, which loses nothing. SIGHUP
+    reloads the certificates. A node whose data directory is deleted, replaced or unmounted stops with exit code 3.
     """
+    # Until the node handles them: the imports below take a while.
+    for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
     # numpy would start a thread on each core for matrices, of which a node has none.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from raftpay.node import run_node_process  # noqa: PLC0415
@@ -44,12 +51,13 @@ def run(settings: Settings, name: str, die_with_parent: tuple[int, int] | None) 
 @click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml to ask, such as n1.")
 @pass_settings
 def ready(settings: Settings, name: str) -> int:
-    """Wait until a node is ready: it votes, knows the leader, and has applied everything committed so far.
+    """Wait until a node is ready: it votes, has caught up with the leader, and the leader takes payments.
 
-    Exits with 0 once it is, or with 3 after --deadline, saying what is missing. Before you stop a node, wait until the
-    others are ready.
+    A read-only ledger, such as a standby's, need not take payments. Exits with 0 once the node is ready, or with 3
+    after --deadline, saying what is missing. Before you stop a node, wait until the others are ready. Never restart a
+    node because it is not ready.
     """
-    return _wait(settings, name, doubt_of)
+    return _wait(settings, name, unreadiness_of, *_target(settings, name))
 
 
 @node.command()
@@ -58,15 +66,34 @@ def ready(settings: Settings, name: str) -> int:
 def live(settings: Settings, name: str) -> int:
     """Wait until a node answers at all, with or without a leader: if it does not, a restart may help.
 
-    Exits with 0 once it does, or with 3 after --deadline.
+    Exits with 0 once it does, or with 3 after --deadline. It needs no valid certificate, and with --address no valid
+    cluster.toml: a running node does not need them either.
     """
-    return _wait(settings, name, silence_of)
+    try:
+        address, certificate = _target(settings, name)
+    except ConfigError:
+        if not settings.given_addresses:
+            raise
+        address, certificate = next(iter(settings.named_addresses())), settings.given_certificate
+    return _wait(settings, name, silence_of, address, certificate)
 
 
-def _wait(settings: Settings, name: str, problem_of: Callable[..., str]) -> ExitCode:
+def _target(settings: Settings, name: str) -> tuple[str, Path | None]:
+    """The node's address, and the certificate to ask with: never another node's if this one's is here."""
     config = settings.cluster()
-    address = next(iter(settings.given_addresses), config.node(name).client)
-    certificate = settings.given_certificate or config.certificate
+    address = config.node(name).client
+    if settings.given_addresses:
+        address = next(iter(settings.named_addresses()))
+    certificate = config.certificate
+    if config.tls is not None and certificate is not None and certificate.name.startswith("node-"):
+        own = config.tls.of_node(name)
+        certificate = own if own.exists() else certificate
+    return address, settings.given_certificate or certificate
+
+
+def _wait(
+    settings: Settings, name: str, problem_of: Callable[..., str], address: str, certificate: Path | None
+) -> ExitCode:
     problem = wait_for(problem_of, address, deadline_s=settings.deadline_s, certificate=certificate)
     if problem:
         complain(f"{name}, {address}: {problem}")
@@ -80,8 +107,9 @@ def _wait(settings: Settings, name: str, problem_of: Callable[..., str]) -> Exit
 def rebuild(settings: Settings, name: str, force: bool) -> int:
     """Rebuild a stopped node from its peers: for a damaged disk or data directory.
 
-    Its data directory is moved aside, not deleted. When you start the node again with `raftpay node run`, it fetches
-    everything from its peers and votes only after that, so promises that it has forgotten do no harm.
+    Its data is moved aside, not deleted: next to the data directory, or into a folder inside it if that is a mount
+    point. When you start the node again, it fetches everything from its peers, and votes only after that. Delete the
+    old data once `raftpay node ready` succeeds.
     """
     from rich.text import Text  # noqa: PLC0415
 

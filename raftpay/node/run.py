@@ -1,30 +1,39 @@
 """Runs a node as a process: logging, signals, the event loop, and how it ends. Called by `raftpay node run`.
 
-The first SIGTERM or SIGINT stops the node gracefully, the second at once. SIGHUP makes it read new certificates. Fatal
-errors are raised to the caller, who prints the message and chooses the exit code.
+The first SIGTERM or SIGINT stops the node gracefully, the second at once. SIGHUP makes it read new certificates;
+SIGUSR1, SIGUSR2 and SIGPIPE do nothing. Fatal errors are raised to the caller, who prints the message and chooses the
+exit code.
 """
 
 import asyncio
 import contextlib
 import ctypes
+import dataclasses
 import gc
 import logging
 import os
-import resource
+import select
 import signal
-import sys
 from collections.abc import Callable
 from typing import Any, Final
 
 from raftpay.config import ClusterConfig
-from raftpay.errors import ConfigError, EngineStoppedError, RaftpayError
-from raftpay.log import log_line, log_to
+from raftpay.errors import ConfigError, EngineStoppedError, RaftpayError, StorageError
+from raftpay.log import BackgroundHandler, log_line, log_through
 from raftpay.node.node import Node
 from raftpay.node.systemd import tell_started
+from raftpay.node.watch import DataWatch
+from raftpay.storage.watch import check_files_are_back
+from raftpay.wire.file_limit import allow_files, clients_max
 
 logger = logging.getLogger("raftpay.node")
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+# By default they end a process, and log rotation sends them. Python ignores SIGPIPE and SIGXFSZ by itself.
+_HARMLESS_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+_STDERR: Final = 2
+# A stop that was asked for twice hardly waits for the log.
+_LAST_LINE_S: Final = 0.2
 # A shell reports a process ended by a signal as 128 plus its number; so does our exit after a second signal.
 _SIGNALLED: Final = 128
 # mallopt(3): blocks from this size on are allocated by mmap, and up to so much free memory is kept for smaller ones.
@@ -49,17 +58,37 @@ async def run_node(config: ClusterConfig, name: str) -> None:
             "Start it without the option"
         )
     config.node(name)
-    handler = log_to(sys.stderr)
+    handler = BackgroundHandler(_STDERR)
+    log_through(handler)
+    # What asyncio and other libraries log would otherwise be written to stderr by the event loop.
+    logging.getLogger().addHandler(handler)
     try:
-        await _run(config, name)
+        await _run(config, name, handler)
     finally:
-        logging.getLogger("raftpay").removeHandler(handler)
+        for source in ("raftpay", None):
+            logging.getLogger(source).removeHandler(handler)
+        handler.wait_written()
+        handler.close()
 
 
 def run_node_process(config: ClusterConfig, name: str) -> None:
     """Run a node as this process's only work, on uvloop if installed. Raises the same as `run_node`."""
-    with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-        runner.run(run_node(config, name))
+    logging.captureWarnings(True)
+    try:
+        with asyncio.Runner(loop_factory=_loop_factory()) as runner:
+            runner.run(run_node(config, name))
+    finally:
+        # Closing the loop has restored their default action.
+        for number in _HARMLESS_SIGNALS:
+            signal.signal(number, signal.SIG_IGN)
+        _give_up_blocked_stderr()
+
+
+def _give_up_blocked_stderr() -> None:
+    """The caller's last message must not keep the process from ending, and so from being restarted."""
+    with contextlib.suppress(OSError):
+        if not select.select([], [_STDERR], [], _LAST_LINE_S)[1]:
+            os.dup2(os.open(os.devnull, os.O_WRONLY), _STDERR)
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
@@ -70,35 +99,77 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return uvloop.new_event_loop
 
 
-async def _run(config: ClusterConfig, name: str) -> None:
+async def _run(config: ClusterConfig, name: str, log: BackgroundHandler) -> None:
     loop = asyncio.get_running_loop()
     broken: asyncio.Future[Exception] = loop.create_future()
     loop.set_exception_handler(lambda _, context: _note_bug(broken, context))
-    stop = _listen_to_signals(loop)
+    stop = _listen_to_signals(loop, log)
+    # A SIGHUP during the start is kept for later: the certificates may have been read already.
+    hung_up = asyncio.Event()
+    loop.add_signal_handler(signal.SIGHUP, hung_up.set)
     # Most objects from here on are ledger data without cycles. Scanning all of them every few thousand new objects
     # would block the loop for longer the more there are.
     gc.freeze()
     gc.set_threshold(50_000, 50, 1_000)
     keep_memory()
-    allow_files()
+    config = _within_file_limit(config)
+    check_files_are_back(config.node(name).data)
     node = await Node.start(config, name)
-    if node.tls is not None:
-        loop.add_signal_handler(signal.SIGHUP, node.renew_certificates)
-    tell_started(loop)
-    failed = asyncio.create_task(node.wait_failed(), name="wait for a failure")
-    ends: list[asyncio.Future[Any]] = [stop, broken, failed]  # Any: their results differ in type
-    await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-    if stop.done() and not broken.done() and not failed.done():
-        failed.cancel()
-        await node.stop()
+    loop.add_signal_handler(signal.SIGHUP, _reload, node)
+    if hung_up.is_set():
+        _reload(node)
+    error = await _serve(node, stop, broken)
+    if error is None:
         return
-    error = broken.result() if broken.done() else failed.result()
-    failed.cancel()
-    log_line(logger, logging.CRITICAL, "the node stops: it must not go on", node=name, error=str(error))
-    await node.close()
+    log_line(logger, logging.CRITICAL, "the node stops after a fatal error", node=name, error=str(error))
+    # Cleaning up fails where files are gone, and must not hide the reason.
+    with contextlib.suppress(StorageError):
+        await node.close()
     if isinstance(error, RaftpayError):
         raise error
     raise EngineStoppedError(f"node {name} stopped itself: {type(error).__name__}: {error}") from error
+
+
+async def _serve(node: Node, stop: "asyncio.Future[None]", broken: "asyncio.Future[Exception]") -> Exception | None:
+    """Returns None after a graceful stop; or a fatal error, with the node still to be closed."""
+    try:
+        watch = DataWatch(node.replica)
+    except StorageError as error:
+        return error
+    with contextlib.closing(watch):
+        node.service.group_commit.host_refusal = watch.refusal
+        tell_started(asyncio.get_running_loop())
+        failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")
+        ends: list[asyncio.Future[Any]] = [stop, broken, failed]  # Any: their results differ in type
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        failed.cancel()
+        # Lost files may have shown as another error first; the watch knows the cause, and guards the next start.
+        if (lost := watch.look()) is not None:
+            if not failure.done():
+                node.raft.fail(lost)
+            return lost
+        for end in (broken, failure):
+            if end.done():
+                return end.result()
+        await node.stop()
+        return None
+
+
+def _reload(node: Node) -> None:
+    if node.tls is None:
+        log_line(logger, logging.INFO, "SIGHUP ignored: it reloads certificates only, and there is no [tls]")
+    node.renew_certificates()
+
+
+def _within_file_limit(config: ClusterConfig) -> ClusterConfig:
+    """The configuration, with no more clients than the limit of open files leaves room for. Raises ConfigError."""
+    files_max = allow_files()
+    room = clients_max(files_max, has_tls=config.tls is not None)
+    if room >= config.limits.connections_max:
+        return config
+    message = "connections_max is lowered to fit the limit of open files; raise the hard limit (ulimit -n)"
+    log_line(logger, logging.WARNING, message, files_max=files_max, connections_max=room)
+    return dataclasses.replace(config, limits=dataclasses.replace(config.limits, connections_max=room))
 
 
 def keep_memory() -> None:
@@ -113,28 +184,22 @@ def keep_memory() -> None:
         mallopt(_M_ARENA_MAX, 1)
 
 
-def allow_files() -> None:
-    """Raise the limit of open files as far as the system lets us.
-
-    Shells often allow 1,024. `connections_max` clients would use them up, and the journal could open no segment.
-    """
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
-
-
-def _listen_to_signals(loop: asyncio.AbstractEventLoop) -> "asyncio.Future[None]":
+def _listen_to_signals(loop: asyncio.AbstractEventLoop, log: BackgroundHandler) -> "asyncio.Future[None]":
     """A future that completes at the first signal; the second ends the process at once, which a node survives."""
     stop: asyncio.Future[None] = loop.create_future()
 
     def received(number: signal.Signals) -> None:
         if stop.done():
             log_line(logger, logging.WARNING, "stopping at once", signal=number.name)
+            log.wait_written(_LAST_LINE_S)
             os._exit(_SIGNALLED + number)
         log_line(logger, logging.INFO, "stopping", signal=number.name)
         stop.set_result(None)
 
     for number in STOP_SIGNALS:
         loop.add_signal_handler(number, received, number)
+    for number in (signal.SIGUSR1, signal.SIGUSR2):
+        loop.add_signal_handler(number, logger.info, "%s ignored", number.name)
     return stop
 
 

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from raftpay.errors import NotCommitted, ProtocolError
+from raftpay.errors import ConfigError, NotCommitted, ProtocolError
 from raftpay.operations import Asked, Lookup, NodeStatus, Operation, Operations, Reply, Request, Token
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import connect
@@ -27,6 +27,7 @@ _MESSAGE_ID: Final = 1
 _FORBIDDEN: Final = "forbidden"
 # Between two questions of `wait_for`.
 _PAUSE_S: Final = 0.1
+_SILENT: Final = "it does not answer. Read its log; if it is not running, start it with `raftpay node run`"
 
 T = TypeVar("T")
 
@@ -54,28 +55,56 @@ def is_listening(address: str) -> bool:
 def silence_of(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
     """Why the node at this address cannot be called alive: it does not answer. "" if it does.
 
-    A node that refuses our certificate or token is alive. If it were restarted for that, all nodes would be.
+    Any answer will do, also a refusal of the connection or of our certificate. Nor need that certificate be usable: a
+    node with TLS answers plain text with an alert. If a node were restarted for one of these, all nodes would be.
     """
     try:
-        return "" if probe(address, timeout_s=timeout_s, certificate=certificate) else "it does not answer"
+        try:
+            answer = call(address, Operations.status, Request(), timeout_s=timeout_s, certificate=certificate)
+        except ConfigError:
+            answer = call(address, Operations.status, Request(), timeout_s=timeout_s)
     except ProtocolError:
         return ""
+    return _SILENT if answer is None else ""
 
 
 def doubt_of(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
-    """Why the node at this address is not ready. "" if it votes, knows a leader, and has applied what is committed."""
+    """Why the node at this address has not caught up. "" if it votes, knows a leader, and has applied all commits."""
     try:
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
-            return "it does not answer"
+            return _SILENT
         if not status.is_voter:
-            return status.waits_for or "it does not vote yet, because it is still catching up"
+            return status.waits_for or "it does not vote yet, because it is still catching up. Wait, with --deadline"
         # A follower answers a linearizable read once it has applied everything that the leader has committed.
         if not is_serving(address, timeout_s=timeout_s, certificate=certificate):
-            return status.waits_for or "it has no leader with a majority, or has not yet caught up with it"
+            return status.waits_for or (
+                "it has no leader with a majority, or has not yet caught up with it. Run `raftpay status`"
+            )
     except ProtocolError as error:
         return str(error)
     return ""
+
+
+def unreadiness_of(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:
+    """Like `doubt_of`; and if the ledger is open, why the leader takes no payments."""
+    if doubt := doubt_of(address, timeout_s=timeout_s, certificate=certificate):
+        return doubt
+    try:
+        status = probe(address, timeout_s=timeout_s, certificate=certificate)
+        if status is None:
+            return _SILENT
+        if not status.epoch.is_open:
+            return ""
+        leader: NodeStatus | None = status
+        if status.role != "leader" and status.leader_address:
+            leader = probe(status.leader_address, timeout_s=timeout_s, certificate=certificate)
+    except ProtocolError as error:
+        return str(error)
+    if leader is None or leader.role != "leader":
+        where = f" ({status.leader} at {status.leader_address})" if status.leader_address else ""
+        return f"no leader{where} confirms that it takes payments. Run `raftpay status`"
+    return leader.refusal and f"the leader {leader.name} takes no payments: {leader.refusal}"
 
 
 def wait_for(

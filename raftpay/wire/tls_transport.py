@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 from raftpay.errors import TlsError
+from raftpay.wire.file_limit import callers_max
 from raftpay.wire.tls import Context, explain
 
 logger = logging.getLogger("raftpay.wire")
@@ -304,10 +305,10 @@ class Handshakes:
 
     def begin(self) -> TlsTransport:
         """The transport for a new caller."""
-        if len(self._under_way) >= HANDSHAKES_MAX:
+        if len(self._under_way) >= (most := callers_max(HANDSHAKES_MAX)):
             oldest = next(iter(self._under_way))
             self._under_way.pop(oldest).cancel()
-            oldest.give_up(f"more than {HANDSHAKES_MAX} handshakes are under way")
+            oldest.give_up(f"more than {most} handshakes are under way")
         transport = TlsTransport(self._make_protocol, self._context(), self._ended, on_step=self._step)
         self._under_way[transport] = self._loop.call_later(
             HANDSHAKE_TIMEOUT_S, transport.give_up, f"no whole handshake within {HANDSHAKE_TIMEOUT_S:g} s"

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from raftpay.node.run import _note_bug, allow_files
+from raftpay.node.run import _note_bug
 from raftpay.node.systemd import tell_started
+from raftpay.wire.file_limit import allow_files
 from tests.node.cluster import run_scenario, until
 
 

@@ -1,0 +1,30 @@
+"""`raftpay node ready` asks whether payments are possible, also on a follower."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+from raftpay.config import parse
+from raftpay.ops.ports import free_ports
+from raftpay.ops.probe import unreadiness_of, wait_for
+from tests.node.cluster import STEADY, Cluster, cluster_text, run_scenario
+
+
+def test_no_node_is_ready_while_the_leader_takes_no_payments(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        cluster = Cluster(parse(cluster_text(free_ports(6), STEADY), tmp_path / "cluster.toml"))
+        try:
+            await cluster.start()
+            leader, addresses = await cluster.leader(), cluster.config.client_addresses
+            for address in addresses:
+                assert await asyncio.to_thread(partial(wait_for, unreadiness_of, address, deadline_s=20)) == ""
+
+            leader.service.group_commit.host_refusal = lambda: "why, and what to do"
+
+            for address in addresses:
+                said = await asyncio.to_thread(partial(unreadiness_of, address, timeout_s=20))
+                assert said == f"the leader {leader.name} takes no payments: why, and what to do"
+        finally:
+            await cluster.close()
+
+    run_scenario(scenario)
