@@ -21,7 +21,7 @@ _CONFLICT_PAUSES_S: Final = (0.05, 0.2, 0.8)
 _POLICY: Final = "the bucket policy in docs/guides/backup-targets.md"
 _KEYS: Final = "Check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. A node reads them when it starts"
 _REGION: Final = "Set AWS_REGION to the bucket's region"
-_NOT_S3: Final = "This is not a reply of S3. Check AWS_ENDPOINT_URL, and any proxy or gateway in front of the store"
+NOT_S3: Final = "This is not a reply of S3. Check AWS_ENDPOINT_URL, and any proxy or gateway in front of the store"
 # By the code of an error, or else by its status.
 _ADVICE: Final[Mapping[str | int, str]] = {
     "NoSuchBucket": "Check the bucket's name, AWS_REGION and AWS_ENDPOINT_URL. raftpay does not create buckets",
@@ -35,8 +35,8 @@ _ADVICE: Final[Mapping[str | int, str]] = {
         "lifecycle rule that moved it"
     ),
     HTTPStatus.MOVED_PERMANENTLY: _REGION,
-    HTTPStatus.OK: _NOT_S3,
-    HTTPStatus.NOT_FOUND: _NOT_S3,
+    HTTPStatus.OK: NOT_S3,
+    HTTPStatus.NOT_FOUND: NOT_S3,
     HTTPStatus.CONFLICT: "Other requests for the same object kept interfering. Try again",
     HTTPStatus.NOT_IMPLEMENTED: "The store must support `If-None-Match: *` on PUT: upgrade it, or use another",
 }
@@ -153,7 +153,7 @@ class BucketStore:
 
     def check(self) -> None:
         if self.has(_ABSENT):
-            raise StorageError(f"{self._url} has an object {_ABSENT}, which raftpay never writes. {_NOT_S3}")
+            raise StorageError(f"{self._url} has an object {_ABSENT}, which raftpay never writes. {NOT_S3}")
 
     def identity(self) -> str:
         return ""

@@ -16,7 +16,7 @@ from obstore.exceptions import BaseError
 from obstore.store import S3Store
 
 from raftpay.errors import ConfigError
-from raftpay.recovery.bucket import ReplyError
+from raftpay.recovery.bucket import NOT_S3, ReplyError
 from raftpay.recovery.threads import side_by_side
 
 if TYPE_CHECKING:
@@ -34,8 +34,11 @@ _RETRIES_MAX: Final = 2
 _PAGE_KEYS: Final = 1000
 _ALL_KEYS: Final = 1 << 40
 _REASON_CHARACTERS_MAX: Final = 300
-# These go into headers, and the library panics at a line break there.
-_HEADER_VARIABLES: Final = ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
+_BUCKET: Final = re.compile(r"[A-Za-z0-9._:-]+")
+_ENDPOINT: Final = re.compile(
+    r"https?://(?:[\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]+))?(?:/[!-~]*)?", re.ASCII | re.IGNORECASE
+)
+_PORT_MAX: Final = 65_535
 
 # The library has one exception for several replies (404 with any body; 409 and 412), so only its text tells them
 # apart: object_store 0.14, src/client/retry.rs and src/aws/client.rs. Text that does not match is an error, never
@@ -50,6 +53,8 @@ _ADVICE: Final = {
     "builder error": "If the endpoint is http://, use https://, or set AWS_ALLOW_HTTP=true if you trust the network",
     "/latest/api/token": "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY: this machine has no credentials of its own",
     "Encountered object with invalid path": "Remove that object, or move it out of the target",
+    "ETag Header missing": NOT_S3,
+    "Got invalid ": NOT_S3,
     "TimedOut": _TIMED_OUT,
     "error sending request": "Check AWS_ENDPOINT_URL, AWS_REGION and the network",
 }
@@ -62,9 +67,7 @@ class S3Requests:
 
     def __init__(self, bucket: str, prefix: str) -> None:
         """Raises ConfigError."""
-        for variable in _HEADER_VARIABLES:
-            if not os.environ.get(variable, "").isprintable():
-                raise ConfigError(f"{variable} contains a line break or another control character: remove it")
+        _check_settings(bucket)
         self._bucket, self._prefix = bucket, prefix
         self._clients: dict[tuple[bool, bool], S3Store] = {}
         self._usual = self._client(is_large=False, has_checksum=True)
@@ -130,6 +133,21 @@ class S3Requests:
                     f"s3://{self._bucket}/{self._prefix}: {_failure(error)}. Check the URL and the AWS_* variables"
                 ) from error
         return self._clients[is_large, has_checksum]
+
+
+def _check_settings(bucket: str) -> None:
+    """The library panics at its first request if these do not make a valid URL and valid headers."""
+    if not _BUCKET.fullmatch(bucket):
+        raise ConfigError(f"found {bucket!r} as the bucket, expected a name of letters, digits, dots and hyphens")
+    for variable in ("AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION"):
+        value = os.environ.get(variable, "")
+        if not value.isprintable() or value != value.strip():
+            raise ConfigError(f"{variable} contains a line break or stray white space: remove it")
+    for variable in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT"):
+        if (value := os.environ.get(variable)) is not None:
+            found = _ENDPOINT.fullmatch(value)
+            if found is None or int(found[1] or 0) > _PORT_MAX:
+                raise ConfigError(f"found {value!r} in {variable}, expected https://HOST[:PORT]. For AWS, unset it")
 
 
 def _start(after: str) -> str:

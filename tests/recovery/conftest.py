@@ -39,10 +39,10 @@ def s3_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     command = [WEED, f"-logdir={folder}", "server", "-s3", f"-dir={folder}", f"-ip={LOOPBACK}", f"-ip.bind={LOOPBACK}"]
     listening = [f"-{part}={port}" for part, port in ports.items()]
     others = ["-s3.port.iceberg=0", "-master.telemetry=false", "-master.peers=none", "-master.volumeSizeLimitMB=64"]
-    # For a second volume it would wait until 15 seconds after its start.
-    environment = {**os.environ, **ENVIRONMENT, "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
     with (folder / "log").open("wb") as log:
-        server = subprocess.Popen([*command, *listening, *others], cwd=folder, env=environment, stdout=log, stderr=log)
+        server = subprocess.Popen(
+            [*command, *listening, *others], cwd=folder, env={**os.environ, **ENVIRONMENT}, stdout=log, stderr=log
+        )
     try:
         wait_until_it_works(lambda: make_bucket(ports["filer.port"]))
         yield S3Server(f"http://{LOOPBACK}:{ports['s3.port']}", server.pid)
@@ -80,7 +80,7 @@ def wait_until_it_works(request: Callable[[], object]) -> None:
             request()
             return
         except (StorageError, ConnectionError):
-            # The server has only just been started.
+            # The server takes no data in its first 15 seconds.
             if time.monotonic() > deadline_s:
                 raise
             time.sleep(0.1)

@@ -48,7 +48,7 @@ def has_checksum(request: Request) -> bool:
         (error(404, "NoSuchBucket"), "404 Not Found: NoSuchBucket. Check the bucket's name"),
         (Reply(404, b"404 page not found\n"), "404 page not found. This is not a reply of S3"),
         (Reply(404), "This is not a reply of S3"),
-        (Reply(200, PAGE), ""),
+        (Reply(200, PAGE), "This is not a reply of S3"),
         (Reply(301), "Set AWS_REGION"),
         (error(400, "ExpiredToken"), "Renew AWS_SESSION_TOKEN"),
         (error(403, "AccessDenied"), r"needs s3:\w+.*See the bucket policy"),
@@ -219,6 +219,9 @@ def test_silence_ends_small_requests_but_not_a_large_upload(
     ("variable", "value", "complaint"),
     [
         ("AWS_ACCESS_KEY_ID", "test\n", "AWS_ACCESS_KEY_ID contains a line break"),
+        ("AWS_ENDPOINT_URL", "127.0.0.1:1", "in AWS_ENDPOINT_URL, expected https://HOST"),
+        ("AWS_ENDPOINT_URL", f"{DEAD_ENDPOINT}\n", "in AWS_ENDPOINT_URL, expected https://HOST"),
+        ("AWS_ENDPOINT_URL", "http://127.0.0.1:99999", "in AWS_ENDPOINT_URL, expected https://HOST"),
         ("AWS_READ_TIMEOUT", "soon", r'"soon".*Check the URL and the AWS_\* variables'),
         ("AWS_ALLOW_HTTP", "", "set AWS_ALLOW_HTTP=true if you trust the network"),
         ("AWS_ENDPOINT_URL", DEAD_ENDPOINT, "Check AWS_ENDPOINT_URL"),

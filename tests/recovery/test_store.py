@@ -172,6 +172,7 @@ def test_a_place_that_cannot_be_used_is_named(tmp_path: Path, bucket: str, monke
     for url, complaint in (
         ("/mnt/backup", expected),
         ("s3:///backup", expected),
+        ("s3://pay backup/example", "expected a name of letters"),
         ((tmp_path / "unmounted").as_uri(), "mount it"),
     ):
         with pytest.raises(ConfigError, match=complaint):
