@@ -144,7 +144,8 @@ def _check_settings(bucket: str) -> None:
         if not value.isprintable() or value != value.strip():
             raise ConfigError(f"{variable} contains a line break or stray white space: remove it")
     for variable in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT"):
-        if (value := os.environ.get(variable)) is not None:
+        if variable in os.environ:
+            value = os.environ[variable]
             found = _ENDPOINT.fullmatch(value)
             if found is None or int(found[1] or 0) > _PORT_MAX:
                 raise ConfigError(f"found {value!r} in {variable}, expected https://HOST[:PORT]. For AWS, unset it")
