@@ -60,6 +60,14 @@ def full_name(result: Result) -> str:
     return f"{type(result).__name__}.{result.name}"
 
 
+# Those of ExternalStatusReason1Code that results use. Look a code up there before you add it: return and cancellation
+# reasons have the same form.
+STATUS_REASONS = {
+    *("AC01", "AC02", "AC03", "AC04", "AC06", "AC09", "DT01", "TM01"),
+    *("AM02", "AM03", "AM04", "AM05", "AM09", "AM12", "AM14"),
+}
+
+
 @pytest.mark.parametrize(("enum", "names"), ENUMS, ids=[enum.__name__ for enum, _ in ENUMS])
 def test_numbers_are_contiguous_from_zero_in_the_order_of_the_checks(enum: type[Result], names: list[str]) -> None:
     assert [(int(result), result.name.lower()) for result in enum] == list(enumerate(names))
@@ -100,7 +108,7 @@ def test_each_result_has_a_sentence_that_says_what_to_do(result: Result) -> None
 
 @pytest.mark.parametrize("result", ALL, ids=full_name)
 def test_a_reason_code_is_one_of_iso_20022_or_absent(result: Result) -> None:
-    assert result.iso_reason is None or re.fullmatch(r"[A-Z]{2}[A-Z0-9]{2}", result.iso_reason)
+    assert result.iso_reason is None or result.iso_reason in STATUS_REASONS
     assert result.iso_reason is None or result.wire_name not in ("created", "exists", "done")
 
 
