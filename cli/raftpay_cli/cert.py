@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import click
@@ -13,7 +13,8 @@ from raftpay.config import TlsConfig, name_complaint
 from raftpay.errors import ConfigError
 from raftpay.operations import Role
 from raftpay.ops import certificates
-from raftpay.ops.certificates import CertificateFile
+from raftpay.ops.certificates import ALL_ROLES, CertificateFile
+from raftpay.wire.tls import CLIENTS_CA, NODES_CA
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, table
@@ -25,7 +26,7 @@ days_option = click.option(
     type=click.IntRange(1, certificates.CA_DAYS),
     default=certificates.DAYS,
     show_default=True,
-    help="How long it is valid.",
+    help="How many days from now it is valid.",
 )
 
 
@@ -54,6 +55,7 @@ def ca(settings: Settings, replace: bool, drop_old: bool) -> int:
         written = certificates.drop_old_authorities(folder)
     else:
         written = certificates.make_authorities(settings.cluster().cluster_id, folder, replace=replace)
+    _refresh_hosts(settings)
     return _tell(
         settings, written, "Keep the two *-ca.key safe, and on no node: anyone who has them can be any node or client."
     )
@@ -73,41 +75,55 @@ def node(settings: Settings, names: Sequence[str], days: int) -> int:
         for name in names
         for path in certificates.make_node_certificate(config.cluster_id, folder, name, days=days)
     ]
+    _refresh_hosts(settings)
+    _warn_if_cut_short(folder, NODES_CA, days)
     return _tell(settings, written, "Copy each to its node, into the same folder. A running node reads it on SIGHUP.")
 
 
 @cert.command()
 @click.argument("name")
-@click.option("--role", type=click.Choice([role.value for role in Role]), help="What it may do.  [default: everything]")
+@click.option(
+    "--role",
+    type=click.Choice([*(role.value for role in Role), ALL_ROLES]),
+    help="What it may do.  [default: as its last certificate; for a new name, all]",
+)
 @days_option
 @pass_settings
 def client(settings: Settings, name: str, role: str | None, days: int) -> int:
-    """Create the certificate of the client NAME: a person or a program.
+    """Create or renew the certificate of the client NAME: a person or a program.
+
+    A renewal keeps the role. Earlier certificates stay valid until they expire, or until `raftpay access remove NAME`.
 
     \b
     monitor     watches the nodes; sees no accounts
-    reader      reads the books
+    reader      reads the ledger
     payer       opens accounts and moves money
     controller  freezes accounts and sets their limits; moves no money
-    admin       decides about members and access; moves no money
+    admin       manages members and access; moves no money
+    all         everything, and can grant any role
     """
     if complaint := name_complaint(name):
         raise ConfigError(f"the client's name: {complaint}")
+    folder = _tls(settings).folder
     written = certificates.make_client_certificate(
-        settings.cluster().cluster_id, _tls(settings).folder, name, role=role or "", days=days
+        settings.cluster().cluster_id, folder, name, role=role or "", days=days
     )
-    return _tell(settings, written, "The client needs both files, and nodes-ca.crt beside them.")
+    role = certificates.last_role(folder, name)
+    rights = "may do everything; --role limits that" if role == ALL_ROLES else f"has the role {role}"
+    _warn_if_cut_short(folder, CLIENTS_CA, days)
+    return _tell(settings, written, f"{name} {rights}. It needs both files, and nodes-ca.crt beside them.")
 
 
 @cert.command()
 @pass_settings
 def show(settings: Settings) -> int:
-    """Show all certificates in the folder: their owners, who signed them, when they expire."""
+    """Show all certificates in the folder: their owners and roles, who signed them, when they expire."""
     found = certificates.read_certificates(_tls(settings).folder)
     rows = [
         {
             "file": str(one.path),
             "names": [*one.names],
+            "role": one.role,
             "subject": one.subject,
             "issuer": one.issuer,
             "expires": one.expires.isoformat(),
@@ -121,16 +137,40 @@ def show(settings: Settings) -> int:
 
 
 def _table(found: Sequence[CertificateFile]) -> Table:
-    shown = table("file", "for", "signed by", "expires", "days left", right=["days left"], whole=["file"])
+    shown = table("file", "for", "role", "signed by", "expires", "days left", right=["days left"], whole=["file"])
     for one in found:
         left = _days_left(one)
         days = Text(str(left), style="bold red" if left * 86_400 < EXPIRY_WARNING_S else "")
-        shown.add_row(one.path.name, ", ".join(one.names) or one.subject, one.issuer, f"{one.expires:%Y-%m-%d}", days)
+        shown.add_row(
+            one.path.name,
+            ", ".join(one.names) or one.subject,
+            one.role or "",
+            one.issuer,
+            f"{one.expires:%Y-%m-%d}",
+            days,
+        )
     return shown
 
 
 def _days_left(one: CertificateFile) -> int:
     return math.floor((one.expires - datetime.now(UTC)).total_seconds() / 86_400)
+
+
+def _refresh_hosts(settings: Settings) -> None:
+    """Outdated copies in the folders that `raftpay init` made would give a new host the old CAs."""
+    config, folder = settings.cluster(), _tls(settings).folder
+    hosts = {name: config.path.parent / name / "tls" for name in config.nodes}
+    if changed := [f"{name}/tls" for name, host in hosts.items() if certificates.refresh_host(folder, host, name)]:
+        say(f"Also updated the copies in {', '.join(changed)}.")
+
+
+def _warn_if_cut_short(folder: Path, authority: str, days: int) -> None:
+    expires = certificates.authority_expires(folder, authority)
+    if expires < datetime.now(UTC) + timedelta(days=days):
+        say(
+            f"It is valid only until {expires:%Y-%m-%d %H:%M} UTC, not for {days} days: its CA expires then. "
+            "`raftpay cert ca --help` says how to replace the CAs."
+        )
 
 
 def _tls(settings: Settings) -> TlsConfig:

@@ -94,7 +94,10 @@ class Settings:
         """The certificate to use with the nodes; None for a cluster without TLS."""
         if self.given_certificate is not None or self.given_addresses:
             return self.given_certificate
-        return self.cluster().certificate
+        default = self.cluster().certificate
+        if default is not None and os.environ.get("RAFTPAY_CERTIFICATE") == "":
+            raise ConfigError(f"RAFTPAY_CERTIFICATE is empty. Set it, or unset it to act as {default.name}")
+        return default
 
     def addresses(self) -> list[str]:
         """The client addresses to use, "host:port": those of the current members; if none answers, the given ones.

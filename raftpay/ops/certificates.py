@@ -17,10 +17,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftpay.errors import ConfigError
-from raftpay.wire.tls import ANY_NODE, CLIENTS_CA, NODES_CA, client_name, node_name
+from raftpay.operations import Role
+from raftpay.storage.owners import inherit_owner, make_folders
+from raftpay.wire.tls import ANY_NODE, CLIENTS_CA, NODES_CA, client_name, client_of, node_name
 
 CA_DAYS: Final = 3650
 DAYS: Final = 365
+# In place of a role: every right.
+ALL_ROLES: Final = "all"
 # The clock of another machine may be behind.
 _EARLIER: Final = timedelta(hours=1)
 _AUTHORITIES: Final = (NODES_CA, CLIENTS_CA)
@@ -36,6 +40,14 @@ class CertificateFile:
     names: Sequence[str]
     expires: datetime
     has_key: bool
+
+    @property
+    def role(self) -> str | None:
+        """What its owner may do as a client: a role or ALL_ROLES. None for a CA."""
+        if not self.names:
+            return None
+        client = client_of(self.names)
+        return "reader" if client is None else client[1] or ALL_ROLES
 
 
 def make_authorities(cluster_id: str, folder: Path, *, replace: bool = False) -> list[Path]:
@@ -87,31 +99,84 @@ def make_node_certificate(cluster_id: str, folder: Path, node: str, *, days: int
 def make_client_certificate(
     cluster_id: str, folder: Path, client: str, *, role: str = "", days: int = DAYS
 ) -> list[Path]:
-    """Create a client's certificate. role: "" for everything. Returns the files. Raises ConfigError."""
-    return _issue(folder, f"client-{client}", CLIENTS_CA, [client_name(cluster_id, client, role)], days)
+    """Create or renew a client's certificate. Returns the files. Raises ConfigError.
+
+    role: a role or ALL_ROLES; "" keeps that of the last certificate with this name, and gives a new name every right.
+    """
+    role, record = role or last_role(folder, client) or ALL_ROLES, _role_file(folder, client)
+    name = client_name(cluster_id, client, "" if role == ALL_ROLES else role)
+    written = _issue(folder, f"client-{client}", CLIENTS_CA, [name], days)
+    if role != ALL_ROLES or record.exists():
+        _replace(record, f"{role}\n".encode(), mode=0o644)
+    return written
+
+
+def last_role(folder: Path, client: str) -> str | None:
+    """The role of the last certificate made here for this client; None if there was none. Raises ConfigError."""
+    certificate, record = folder / f"client-{client}.crt", _role_file(folder, client)
+    if certificate.exists():
+        known = client_of(_names(_load(certificate)[0]))
+        role = "" if known is None else known[1] or ALL_ROLES
+    elif record.exists():
+        role = record.read_text(errors="replace").strip()
+    else:
+        return None
+    if role not in {ALL_ROLES, *(one.value for one in Role)}:
+        raise ConfigError(f"the last role of {client} cannot be read from {folder}: give it with --role")
+    return role
+
+
+def _role_file(folder: Path, client: str) -> Path:
+    """Keeps the role for a renewal after the certificate was moved to its client."""
+    return folder / "roles" / client
+
+
+def authority_expires(folder: Path, name: str) -> datetime:
+    """When the CA that signs expires, and all its certificates with it. Raises ConfigError."""
+    return _authority(folder, name)[0].not_valid_after_utc
+
+
+def refresh_host(folder: Path, host: Path, node: str) -> bool:
+    """Bring the copies in a host's folder, as `raftpay init` made it, up to date. Returns whether any had changed.
+
+    host: the folder of certificates in there. Nothing happens if it does not exist. Raises ConfigError.
+    """
+    if not host.is_dir():
+        return False
+    has_changed = False
+    for name in (*(f"{authority}.crt" for authority in _AUTHORITIES), f"node-{node}.crt", f"node-{node}.key"):
+        source, copy = folder / name, host / name
+        try:
+            if source.exists() and (not copy.exists() or copy.read_bytes() != source.read_bytes()):
+                _replace(copy, source.read_bytes(), mode=0o600 if name.endswith(".key") else 0o644)
+                has_changed = True
+        except OSError as error:
+            raise ConfigError(f"{source} cannot be copied to {host}: {error.strerror}") from error
+    return has_changed
 
 
 def read_certificates(folder: Path) -> list[CertificateFile]:
     """All certificates in a folder, by file. Raises ConfigError if one cannot be read."""
-    found = []
-    for path in sorted(folder.glob("*.crt")):
-        for certificate in _load(path):
-            try:
-                extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
-                names = extension.value.get_values_for_type(x509.DNSName)
-            except x509.ExtensionNotFound:
-                names = []
-            found.append(
-                CertificateFile(
-                    path,
-                    _common_name(certificate.subject),
-                    _common_name(certificate.issuer),
-                    names,
-                    certificate.not_valid_after_utc,
-                    path.with_suffix(".key").exists(),
-                )
-            )
-    return found
+    return [
+        CertificateFile(
+            path,
+            _common_name(certificate.subject),
+            _common_name(certificate.issuer),
+            _names(certificate),
+            certificate.not_valid_after_utc,
+            path.with_suffix(".key").exists(),
+        )
+        for path in sorted(folder.glob("*.crt"))
+        for certificate in _load(path)
+    ]
+
+
+def _names(certificate: x509.Certificate) -> list[str]:
+    try:
+        extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    except x509.ExtensionNotFound:
+        return []
+    return extension.value.get_values_for_type(x509.DNSName)
 
 
 def _issue(folder: Path, stem: str, authority: str, names: Sequence[str], days: int) -> list[Path]:
@@ -204,7 +269,6 @@ def _common_name(name: x509.Name) -> str:
 
 
 def _write(folder: Path, stem: str, key: ec.EllipticCurvePrivateKey, certificates: bytes) -> list[Path]:
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     certificate_path, key_path = folder / f"{stem}.crt", folder / f"{stem}.key"
     key_bytes = key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -219,8 +283,10 @@ def _replace(path: Path, data: bytes, *, mode: int) -> None:
     """Write to a temporary file and rename it: nobody reads half a file, and nobody else reads a key."""
     beside = path.with_name(f"{path.name}.new")
     try:
+        make_folders(path.parent)
         beside.unlink(missing_ok=True)
         descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+        inherit_owner(descriptor, path.parent)
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
         beside.replace(path)

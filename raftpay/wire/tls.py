@@ -10,6 +10,7 @@ and for nodes `clients-ca.crt`.
 
 import asyncio
 import ssl
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -68,7 +69,11 @@ def client_name(cluster_id: str, client: str, role: str = "") -> str:
 
 def client_in(certificate: dict[str, Any] | None) -> tuple[str, str] | None:  # Any: as the ssl module gives it
     """Name and role of the client that a certificate was issued for; None if it is not a client's."""
-    names = names_in(certificate)
+    return client_of(names_in(certificate))
+
+
+def client_of(names: Sequence[str]) -> tuple[str, str] | None:
+    """The same, from the names in the certificate."""
     for name in () if ANY_NODE in names else names:
         client, is_one, _ = name.partition(".clients.")
         if is_one:
@@ -87,6 +92,8 @@ def call_any_node(certificate: Path | str, token: str = "") -> Call:
             token = path.read_text().strip()
         except (OSError, ValueError) as error:
             raise ConfigError(f"{path} cannot be read: {error}. `raftpay access add` gives a token") from error
+        if not token:
+            raise ConfigError(f"{path} is empty, expected a token. An admin makes one with `raftpay access add`")
     context = _context(ssl.PROTOCOL_TLS_CLIENT, path, NODES_CA, shows_certificate=not token)
     return Call(context, ANY_NODE, token)
 
@@ -172,7 +179,8 @@ class NodeTls:
             reason = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else explain(error)
             raise ConfigError(
                 f"{self._certificate}: the other nodes would refuse this certificate: {reason}. "
-                f"`raftpay cert node {self._node}` makes another one"
+                f"Copy the current {NODES_CA}.crt and {CLIENTS_CA}.crt beside it, from the folder with the CA keys; if "
+                f"it is still refused, `raftpay cert node {self._node}` makes another one"
             ) from error
         own = client.getpeercert()
         assert own is not None
@@ -200,7 +208,7 @@ def _context(protocol: int, certificate: Path, *authorities: str, shows_certific
     except FileNotFoundError as error:
         missing = next((path for path in (reading, key) if not path.exists()), reading)
         raise ConfigError(
-            f"{missing} does not exist: create certificates with `raftpay cert`, see docs/guides/deploy.md"
+            f"{missing} does not exist: create certificates with `raftpay cert`, see docs/guides/access.md"
         ) from error
     except (OSError, ValueError) as error:
         reason = error.reason if isinstance(error, ssl.SSLError) and error.reason else error

@@ -5,6 +5,8 @@ import json
 import os
 import shutil
 import stat
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -12,8 +14,10 @@ from click.testing import CliRunner, Result
 
 from raftpay.errors import ConfigError
 from raftpay.ops import certificates
+from raftpay.wire.tls import NodeTls
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from raftpay_cli.settings import Settings
 
 THREE = ("--node", "n1=host1", "--node", "n2=10.0.0.2", "--node", "n3=fd00::3")
 
@@ -48,6 +52,65 @@ def test_certificates_are_renewed_and_shown(pay: Path) -> None:
     (shop,) = [one for one in shown if Path(one["file"]).name == "client-shop.crt"]
     assert (shop["names"], shop["days_left"]) == (["shop.payer.clients.pay.raftpay"], 8)
     assert len([one for one in shown if Path(one["file"]).name == "nodes-ca.crt"]) == 2
+
+
+def roles(pay: Path) -> dict[str, str | None]:
+    shown = json.loads(raftpay("cert", "show", "--json", "--config", str(pay / "cluster.toml")).stdout)
+    return {Path(one["file"]).stem: one["role"] for one in shown}
+
+
+def test_a_renewal_keeps_the_role_unless_another_is_given(pay: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(pay)
+    certificate = pay / "tls" / "client-viewer.crt"
+    raftpay("cert", "client", "viewer", "--role", "reader")
+
+    renewed = raftpay("cert", "client", "viewer")
+    assert "viewer has the role reader" in renewed.stderr
+    certificate.unlink()
+    raftpay("cert", "client", "viewer")
+    assert roles(pay).items() >= {"client-viewer": "reader", "client-operator": "all", "nodes-ca": None}.items()
+    assert "reader" in raftpay("cert", "show").stdout
+
+    certificate.write_text("damaged")
+    assert raftpay("cert", "client", "viewer").exit_code == ExitCode.USAGE
+    assert "may do everything" in raftpay("cert", "client", "viewer", "--role", "all").stderr
+    assert roles(pay)["client-viewer"] == "all"
+
+
+def test_an_empty_variable_does_not_fall_back_to_the_operators_certificate(
+    pay: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTPAY_CERTIFICATE", "")
+
+    with pytest.raises(ConfigError, match="RAFTPAY_CERTIFICATE is empty"):
+        Settings(config=pay / "cluster.toml").certificate()
+
+
+def test_a_certificate_that_would_outlive_its_ca_says_so(pay: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(pay)
+
+    assert "its CA expires then" in raftpay("cert", "node", "n1", "--days", "3650").stderr
+    assert "its CA expires then" not in raftpay("cert", "node", "n1").stderr
+
+
+def test_a_machine_is_replaced_as_the_guide_says_after_the_cas_were(pay: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(pay)
+    for line in ("ca --replace", "node n1 n2 n3", "client operator", "ca --drop-old"):
+        assert raftpay("cert", *line.split()).exit_code == ExitCode.OK
+    with (pay / "cluster.toml").open("a") as file:
+        file.write('[nodes.n4]\npeer = "host4:7101"\nclient = "host4:7201"\ndata = "data-n4"\njoins = true\n')
+    blocks = (Path(__file__).parents[2] / "docs" / "guides" / "members.md").read_text().split("```")[1::2]
+    (steps,) = [block.partition("\n")[2] for block in blocks if "raftpay cert node n4" in block]
+
+    subprocess.run(["/bin/sh", "-ec", steps.replace("raftpay ", f"{sys.executable} -m raftpay_cli ")], check=True)
+
+    for name in ("n1", "n4"):
+        host = pay / name / "tls"
+        NodeTls("pay", name, host / f"node-{name}.crt")
+        assert [key.name for key in host.glob("*.key")] == [f"node-{name}.key"]
+        for authority in ("nodes-ca.crt", "clients-ca.crt"):
+            assert (host / authority).read_bytes() == (pay / "tls" / authority).read_bytes()
+    assert "n4" in (pay / "n4" / "cluster.toml").read_text()
 
 
 @pytest.mark.parametrize("written", range(4))
