@@ -1,15 +1,20 @@
 """`raftpay access …`: who may do what, changed while the cluster runs."""
 
+import io
+import os
 import sys
+from pathlib import Path
 
 import click
 import msgspec
 from rich.table import Table
 
-from raftpay.client.ids import new_token
+from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.config import name_complaint
-from raftpay.errors import ConfigError
+from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.ledger.forms import is_id
 from raftpay.operations import AccessInfo, Role
+from raftpay.storage.owners import inherit_owner
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
@@ -20,16 +25,16 @@ from raftpay_cli.streams import problem_with, reason
 
 @click.group(cls=Group)
 def access() -> None:
-    """Give people and programs a role in a cluster with TLS, and take it back. Requires the role admin.
+    """Give people and programs a role in a cluster with TLS, and revoke it. Requires the role admin.
 
-    Nobody can give a role that allows more than their own.
+    Nobody can grant a role that allows more than their own.
     """
 
 
 @access.command("list")
 @pass_settings
 def list_access(settings: Settings) -> int:
-    """Show the access list. Certificates whose names are not in it have the role that they were made with."""
+    """Show the access list. Certificates are not in it unless revoked: see `raftpay cert show`."""
     with open_client(settings) as client:
         found = client.list_access()
     emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [_table(found)])
@@ -39,42 +44,96 @@ def list_access(settings: Settings) -> int:
 @access.command()
 @click.argument("name")
 @click.option("--role", type=click.Choice([role.value for role in Role]), required=True, help="What it may do.")
-@click.option("--accounts", metavar="PREFIX", default="", help="Only with accounts whose ids begin with this.")
+@click.option("--accounts", metavar="PREFIX", help="Only accounts whose ids begin with this.  [default: all]")
+@click.option(
+    "--output",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="Write the token to this new file instead of printing it. An existing file is never replaced.",
+)
 @pass_settings
-def add(settings: Settings, name: str, role: str, accounts: str) -> int:
-    """Give NAME, a person or a program, a role. Prints its token, once: nobody else keeps it. It is valid if the
-    command ends with 0.
+def add(settings: Settings, name: str, role: str, accounts: str | None, output: Path | None) -> int:
+    """Give NAME, a person or a program, a role, and print its token. Nobody else keeps the token.
 
-    Who has the token needs the nodes' CA too. Both go into one folder, which no certificate has to leave:
+    A refused command prints none. After exit code 5 the token is printed, but may not be valid: try it. A name can be
+    used only once. The token's file needs nodes-ca.crt beside it:
 
     \b
-    raftpay access add shop --role payer > tls/shop.token
+    raftpay access add shop --role payer --output tls/shop.token
     raftpay --certificate tls/shop.token status
     """
     if complaint := name_complaint(name):
         raise ConfigError(f"the name: {complaint}")
-    # Printed before the cluster knows it: a name cannot be used again, so its token must not get lost.
+    if accounts is not None and not is_id(accounts):
+        raise click.UsageError(
+            f"--accounts: found {accounts!r}, expected the start of account ids, such as shop:. Is a variable not set? "
+            "For all accounts, leave the option out"
+        )
     token = new_token(name)
-    emit({"name": name, "role": role, "token": token}, is_json=settings.is_json, table=lambda: [token])
-    if (problem := problem_with(sys.stdout)) is not None:
+    value = {"name": name, "role": role, "token": token}
+    if output is not None:
+        _store(output, token)
+    elif (problem := _problem_ahead()) is not None:
         raise ConfigError(f"the token could not be written ({reason(problem)}). Nobody was given access: try again")
-    with open_client(settings) as client:
-        client.add_access(name, Role(role), accounts=accounts, token=token)
-        settings.settle(f"{name} has the role {role}.")
+    try:
+        with open_client(settings) as client:
+            client.add_access(name, Role(role), accounts=accounts or ALL_ACCOUNTS, token=token)
+    except (ConfigError, NotCommitted, Rejected):
+        if output is not None:
+            output.unlink()
+        raise
+    except BaseException:
+        # It may be valid, and its name cannot be used again.
+        if output is None:
+            emit(value, is_json=settings.is_json, table=lambda: [token])
+        raise
+    if output is not None:
+        settings.settle(told := f"{name} has the role {role}. Its token is in {output}.")
+        emit({"name": name, "role": role, "file": str(output)}, is_json=settings.is_json, table=lambda: [told])
+        return ExitCode.OK
+    emit(value, is_json=settings.is_json, table=lambda: [token])
+    if (problem := problem_with(sys.stdout)) is not None:
+        raise Rejected(
+            f"{name} was added, but its token could not be written ({reason(problem)}) and is lost. Run "
+            f"`raftpay access remove {name}`, then add another name"
+        )
+    settings.settle(f"{name} has the role {role}.")
     return ExitCode.OK
+
+
+def _problem_ahead() -> OSError | None:
+    """Why stdout will not take the token, as far as that can be known without printing anything."""
+    try:
+        os.write(sys.stdout.fileno(), b"")
+    except io.UnsupportedOperation:
+        return None
+    except OSError as error:
+        return error
+    return None
+
+
+def _store(path: Path, token: str) -> None:
+    """Before the cluster knows the token, so that it cannot get lost."""
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        inherit_owner(descriptor, path.parent)
+        with os.fdopen(descriptor, "w") as file:
+            file.write(f"{token}\n")
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be created: {error.strerror}. Nobody was given access") from error
 
 
 @access.command()
 @click.argument("name")
 @pass_settings
 def remove(settings: Settings, name: str) -> int:
-    """Take access back from NAME, by token and by certificate, at once and for ever. The name is not used again."""
+    """Revoke the token and all certificates of NAME, at once and for good. The name cannot be used again."""
     with open_client(settings) as client:
         is_listed = any(entry.name == name for entry in client.list_access())
         client.remove_access(name)
         settings.settle(f"{name} has no access any more.")
     if not is_listed:
-        say(f"{name} was not in the list: if it is spelled correctly, only certificates were made for it.")
+        say(f"{name} was not in the list, so it had no token. Check the spelling unless it had a certificate.")
     say(f"{name} has no access any more.")
     return ExitCode.OK
 
@@ -82,5 +141,5 @@ def remove(settings: Settings, name: str) -> int:
 def _table(found: list[AccessInfo]) -> Table:
     shown = table("name", "role", "accounts", whole=["name"])
     for entry in found:
-        shown.add_row(entry.name, entry.role or "none, taken back", entry.accounts and f"{entry.accounts}…")
+        shown.add_row(entry.name, entry.role or "none (revoked)", entry.accounts and f"{entry.accounts}…")
     return shown

@@ -29,7 +29,7 @@ from raftpay.client.attempts import carry
 from raftpay.client.connection import Connections, Patience
 from raftpay.client.creating import Creation, check_known
 from raftpay.client.doubts import Doubts
-from raftpay.client.ids import new_token
+from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.client.inquiry import Inquiry
 from raftpay.client.lanes import Lane
 from raftpay.client.neighbours import Neighbours
@@ -345,14 +345,18 @@ class AsyncClient:
         return await self._ask(Operations.list_access, Question(), **how)
 
     async def add_access(
-        self, name: str, role: Role, *, accounts: str = "", token: str = "", deadline_s: float | None = None
+        self, name: str, role: Role, *, accounts: str = ALL_ACCOUNTS, token: str = "", deadline_s: float | None = None
     ) -> str:
         """Give a role to a person or program, and return the token by which it is known. Nobody else keeps the token.
 
-        accounts: limits the role to accounts whose ids begin with this. token: from `new_token`, for those who want to
-        keep it before it is valid.
+        accounts: limits the role to accounts whose ids begin with this. Leave it out for all accounts: an empty text is
+        refused. token: from `new_token`, if you want to store it before it is valid.
         Rejected if the name has or had access. After OutcomeUnknown remove it, and choose another name.
         """
+        if accounts is ALL_ACCOUNTS:
+            accounts = ""
+        elif not accounts:
+            raise Rejected(f"accounts: found {accounts!r}, expected the start of account ids; leave it out for all")
         token = token or new_token(name)
         request = NewAccess(name, role, hashlib.sha256(token.encode()).digest(), accounts)
         _, number = await self._ask(Operations.add_access, request, deadline_s=deadline_s)

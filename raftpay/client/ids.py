@@ -58,6 +58,16 @@ def new_id() -> str:
     return _SOURCE.new()
 
 
+class _AllAccounts(str):
+    """Equal to "", but not what an unset variable gives."""
+
+    __slots__ = ()
+
+
+# The default of `add_access`.
+ALL_ACCOUNTS: Final[str] = _AllAccounts()
+
+
 def new_token(name: str) -> str:
     """A token for `add_access`. It begins with the name, by which nodes find its hash."""
     return f"{name}.{secrets.token_urlsafe(32)}"

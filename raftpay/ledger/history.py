@@ -96,6 +96,18 @@ class History:
         sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, Movement)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
 
+    def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
+        """Those of the ids that a refused transfer has spent."""
+        books, found = self._books, set[str]()
+        dropped = -1
+        while dropped < books.transfers.dropped_blocks:
+            # Blocks dropped during a read are searched in the next round.
+            dropped = books.transfers.dropped_blocks
+            found.update(id_ for id_ in ids if id_ in books.failed_ids)
+            older = yield from self._find_forgotten([id_ for id_ in ids if id_ not in found])
+            found.update(id_ for id_, row in older.items() if isinstance(row, FailedId))
+        return found
+
     def _find_forgotten(self, ids: Sequence[str]) -> Slices[dict[str, Movement | FailedId]]:
         """What the sealed history has for these ids in dropped blocks."""
         books, transfers = self._books, self._books.transfers

@@ -102,6 +102,10 @@ class Queries:
         found = yield from self._all.lookup(ids)
         return [None if movement is None else self._transfer(movement) for movement in found]
 
+    def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
+        """Those of the ids that a refused transfer has spent."""
+        return self._all.failed_among(ids)
+
     def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
         answer, cursor = yield from self._account_rows(query, with_balances=False)
         return Page([self._transfer(row.movement) for row in answer.rows], cursor)

@@ -6,6 +6,7 @@ has one, and nothing is recorded.
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final
 
 from raftpay.config import ClusterConfig, address_complaint, name_complaint
@@ -36,6 +37,7 @@ from raftpay.replica.replica import Replica
 from raftpay.service.callers import LOCAL, current, operations_of
 from raftpay.service.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, Refusals
 from raftpay.service.group_commit import GroupCommit
+from raftpay.service.hold_owners import token_mark
 from raftpay.service.requests import check_act
 
 # The first version of commands with acts.
@@ -86,23 +88,25 @@ class Acts:
     def _add_access(self, call: Call, asked: NewAccess) -> None:
         role, accounts = asked.role.value, asked.accounts
         if asked.name == call.caller.name:
-            # The access list takes precedence over its certificate.
+            # The access list also limits a certificate of the same name.
             call.refuse(
-                FORBIDDEN, f"{asked.name} is your own name: you would have only this role, for ever. Use another"
+                FORBIDDEN, f"{asked.name} is your own name: it would be limited to this role for good. Use another"
             )
             return
         if not operations_of(asked.role) <= current(call.caller, self._ledger.access).operations:
             call.refuse(FORBIDDEN, f"{call.caller.name} may not give the role {role}, which allows more than its own")
             return
-        if accounts and (asked.role in (Role.MONITOR, Role.ADMIN) or not is_id(accounts)):
-            raise ProtocolError(f"accounts: found {accounts!r} for the role {role}, expected how ids of accounts begin")
+        if accounts and asked.role in (Role.MONITOR, Role.ADMIN):
+            raise ProtocolError(f"accounts: found {accounts!r} for the role {role}, which uses no accounts")
+        if accounts and not is_id(accounts):
+            raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
         what = f"add_access {asked.name} {role} {accounts}".rstrip()
         self._change_access(call, what, Access(asked.name, role, asked.token, accounts))
 
     def _remove_access(self, call: Call, asked: OldAccess) -> None:
         if asked.name == call.caller.name:
             # So at least one admin is left, who can do this.
-            call.refuse(FORBIDDEN, f"{asked.name} would lock itself out, for ever: do this as another admin")
+            call.refuse(FORBIDDEN, f"{asked.name} would lock itself out for good: do this as another admin")
             return
         if not self._awaits_opening():
             self._group_commit.check_writable()
@@ -118,10 +122,13 @@ class Acts:
         if self._awaits_opening():
             act = Act(call.caller.name, what, entry)
             self._group_commit.turn(call, check_act(act), self._machine.epoch)
-        elif self._is_recorded(call):
-            self._submit(call, what, entry)
-        else:
+        elif not self._is_recorded(call):
             call.refuse(UNAVAILABLE, "a node runs an older release, which has no access list: upgrade all nodes first")
+        elif entry.accounts:
+            marking = _Recording(call, partial(self._submit, call, what, entry))
+            self._group_commit.submit(marking, token_mark(entry.token))
+        else:
+            self._submit(call, what, entry)
 
     def _awaits_opening(self) -> bool:
         """Whether the books were restored and are still closed. They may have brought back access that had been taken

@@ -62,9 +62,14 @@ def known_client(name: str, role: str) -> Caller:
 
 
 def current(caller: Caller, access: Mapping[str, Access]) -> Caller:
-    """The same caller with what it may do now. The access list takes precedence over a certificate."""
+    """The same caller with what it may do now. The access list can only narrow a certificate of the same name."""
     entry = access.get(caller.name)
-    return caller if entry is None else _listed(entry)
+    if entry is None:
+        return caller
+    listed = _listed(entry)
+    if caller is listed or listed.operations <= caller.operations:
+        return listed
+    return Caller(entry.name, listed.operations & caller.operations, entry.accounts)
 
 
 @lru_cache(maxsize=4096)

@@ -1,30 +1,75 @@
 """What callers may do whose role is limited to the accounts of a prefix.
 
 Every account that is read, opened, debited, frozen, limited or closed must be theirs. They may credit any. And they
-open only accounts that cannot be overdrawn: else they could make money, and give it to anybody.
+open only accounts that cannot be overdrawn: else they could make money, and give it to anybody. They
+settle only their own holds (hold_owners.py). Of another account a result tells them only whether it took a payment.
 """
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from raftpay.ledger import Account, AccountFlag, CreateAccounts, CreateTransfers, TransferFlag, TransferRecord
+from raftpay.ledger import (
+    Account,
+    AccountFlag,
+    AccountRecord,
+    CreateAccounts,
+    CreateTransferResult,
+    CreateTransfers,
+    Page,
+    Transfer,
+    TransferFlag,
+    TransferRecord,
+)
 from raftpay.operations import Operation, Operations, Role
+from raftpay.service.hold_owners import MARK_PREFIX
 from raftpay.service.requests import CheckedRequest
 
 _batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers).decode
 # The ids that `raftpay pay` makes (payments/register.py, ids.py). They are predictable, and taking one blocks a file.
 _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
+_SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
+_IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
+# What such a transfer moves can be taken back at no cost.
+_TRIAL: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
+
+_R: Final = CreateTransferResult
+# The results that a caller sees instead of those that would describe what is not theirs. Each replaces one refusal by
+# another, and in each case the event will never take effect as it was sent.
+_OF_FOREIGN_CREDIT: Final[dict[int, int]] = {
+    _R.ACCOUNTS_MUST_HAVE_THE_SAME_CURRENCY: _R.CREDIT_ACCOUNT_NOT_FOUND,
+    _R.CREDIT_ACCOUNT_FROZEN: _R.CREDIT_ACCOUNT_NOT_FOUND,
+    _R.CREDIT_ACCOUNT_ALREADY_CLOSED: _R.CREDIT_ACCOUNT_NOT_FOUND,
+    _R.EXCEEDS_DEBITS: _R.CREDIT_ACCOUNT_NOT_FOUND,
+    # These are checked before the payer's funds: the amount at which they begin tells the other account's turnover.
+    **dict.fromkeys(range(_R.OVERFLOWS_DEBITS_PENDING, _R.OVERFLOWS_CREDITS + 1), _R.EXCEEDS_CREDITS),
+}
+_OF_FOREIGN_ID: Final[dict[int, int]] = dict.fromkeys(
+    (_R.EXISTS_WITH_DIFFERENT_FLAGS, _R.EXISTS_WITH_DIFFERENT_TARGET_ID, _R.EXISTS_WITH_DIFFERENT_TIMEOUT),
+    _R.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT,
+)
+_OF_FOREIGN_TARGET: Final[dict[int, int]] = dict.fromkeys(
+    (_R.PENDING_TRANSFER_NOT_PENDING, _R.PENDING_TRANSFER_HAS_DIFFERENT_DEBIT_ACCOUNT), _R.PENDING_TRANSFER_NOT_FOUND
+)
+
+
+def refusal(name: str, prefix: str, complaint: str) -> str:
+    return f"{name} may use only accounts {prefix}…: {complaint}"
+
+
+def _is_theirs(account_id: str, prefix: str) -> bool:
+    """The accounts that record admin actions have a space in their ids, and are nobody's."""
+    return account_id.startswith(prefix) and not account_id.startswith("raftpay ")
 
 
 def _used_by_transfers(request: CreateTransfers) -> Iterator[str]:
     """A post or void may leave its accounts out, and a reversal has to: they count as somebody else's."""
     for event in request.events:
         yield event.debit_account
-        # The amount of a balancing transfer tells the balance.
-        if event.flags & (TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT):
+        # The amount of a balancing transfer tells the balance, the result of an import when the account was opened.
+        if event.flags & (TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED):
             yield event.credit_account
 
 
@@ -44,13 +89,16 @@ _USED: Final[dict[Operation[Any, Any], Callable[[Any], Iterable[str]]]] = {  # A
 
 def only_theirs(reply: object, prefix: str) -> object:
     """The reply without transfers between other accounts: to the caller they do not exist."""
+    if isinstance(reply, Page):
+        items = [one for one in reply.items if not isinstance(one, AccountRecord) or _is_theirs(one.id, prefix)]
+        return Page(items, reply.cursor)
     if not isinstance(reply, list):
         return reply
     return [None if isinstance(one, TransferRecord) and not _concerns(one, prefix) else one for one in reply]
 
 
 def _concerns(transfer: TransferRecord, prefix: str) -> bool:
-    return transfer.debit_account.startswith(prefix) or transfer.credit_account.startswith(prefix)
+    return _is_theirs(transfer.debit_account, prefix) or _is_theirs(transfer.credit_account, prefix)
 
 
 def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -> str:  # Any: the type of each row
@@ -61,16 +109,24 @@ def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
         request = _batch_of(request.encoded)
-    foreign = next((name for name in _USED[operation](request) if not name.startswith(prefix)), None)
+    foreign = next((name for name in _USED[operation](request) if not _is_theirs(name, prefix)), None)
     if foreign is not None:
         used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
         return f"{operation.name} {used}"
     if operation is Operations.create_accounts:
         return _complaint_about_limits(request.events)
     if operation is Operations.create_transfers:
-        ids = (event.id for event in request.events)
-        if reserved := next(filter(_OF_PAY.match, ids), None):
-            return f"ids like {reserved!r} are those of `raftpay pay`: begin yours with a name of your own"
+        return next(filter(None, map(_complaint_about_transfer, request.events)), "")
+    return ""
+
+
+def _complaint_about_transfer(event: Transfer) -> str:
+    if _OF_PAY.match(event.id):
+        return f"ids like {event.id!r} are those of `raftpay pay`: begin yours with a name of your own"
+    if event.id.startswith(MARK_PREFIX):
+        return f"ids like {event.id!r} are reserved for the nodes: begin yours with a name of your own"
+    if event.flags & _IMPORTED_HOLD == _IMPORTED_HOLD:
+        return f"{event.id!r} is an imported hold, which only a payer for all accounts may place"
     return ""
 
 
@@ -82,3 +138,53 @@ def _complaint_about_limits(accounts: Iterable[Account]) -> str:
                 "(--no-overdraft) and no overdraft limit; a controller can set one"
             )
     return ""
+
+
+class Sight:
+    """What the transfers of one request touch, and what of it their caller may learn.
+
+    known: the transfers that exist under the ids and target ids of the events.
+    """
+
+    def __init__(self, prefix: str, events: Sequence[Transfer], known: Mapping[str, TransferRecord]) -> None:
+        self._prefix, self._events, self._known = prefix, events, known
+        # An event whose id exists changes nothing, and its sender must be able to learn that.
+        self._new = [event for event in events if event.id not in known]
+
+    def holds_to_settle(self) -> list[TransferRecord]:
+        """The open holds on the caller's accounts that the events would post or void."""
+        targets = (self._known.get(event.target_id) for event in self._new if event.flags & _SETTLING)
+        holds = (hold for hold in targets if hold is not None and hold.pending_status == "pending")
+        return [hold for hold in holds if _is_theirs(hold.debit_account, self._prefix)]
+
+    def credited_in_trial(self) -> list[str]:
+        """The accounts of others that are credited by a hold, or in a chain that a later event can break."""
+        trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & _SETTLING)
+        return [event.credit_account for event in trials if not _is_theirs(event.credit_account, self._prefix)]
+
+    @staticmethod
+    def complaint_about_credits(accounts: Iterable[AccountRecord | None]) -> str:
+        """accounts: those credited in trial. If one takes only what it owes, trials would measure that for free."""
+        for account in accounts:
+            if account is not None and account.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
+                return f"pay {account.id!r} without PENDING, and not in a chain or as the last transfer of one"
+        return ""
+
+    def shown(self, results: bytes) -> bytes:
+        """The results as the caller may see them."""
+        if not any(results):
+            return results
+        return bytes(self._shown(event, result) for event, result in zip(self._events, results, strict=True))
+
+    def _shown(self, event: Transfer, result: int) -> int:
+        target = self._known.get(event.target_id)
+        if not self._is_visible(event.id):
+            result = _OF_FOREIGN_ID.get(result, result)
+        if target is not None and not self._is_visible(target.id):
+            result = _OF_FOREIGN_TARGET.get(result, result)
+        if not _is_theirs(event.credit_account if target is None else target.credit_account, self._prefix):
+            result = _OF_FOREIGN_CREDIT.get(result, result)
+        return result
+
+    def _is_visible(self, transfer_id: str) -> bool:
+        return transfer_id in self._known and _concerns(self._known[transfer_id], self._prefix)

@@ -6,7 +6,7 @@ commands are decoded and applied in replica/machine.py.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -67,12 +67,14 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     encoded: the msgpack of a `Request`, size_bytes long, ready to be spliced into a command.
     event_count: how many timestamps it uses, at least 1.
     after: as in operations.NewTransfers. It is not logged.
+    encoded_at: if given, it makes the bytes that are logged instead of `encoded`, from the time of their first event.
     """
 
     encoded: msgspec.Raw
     size_bytes: int
     event_count: int
     after: int | None = None
+    encoded_at: Callable[[int], msgspec.Raw] | None = None
 
 
 def check_create_accounts(events: Buffer) -> CheckedRequest:
@@ -125,7 +127,11 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
 
     version: the newest that every member can apply.
     """
-    return bytes((version,)) + _encoder.encode((time, [request.encoded for request in requests]))
+    encoded, first = [], time
+    for request in requests:
+        encoded.append(request.encoded if request.encoded_at is None else request.encoded_at(first))
+        first += request.event_count
+    return bytes((version,)) + _encoder.encode((time, encoded))
 
 
 def word_complaint(error: Exception) -> tuple[str, str]:

@@ -19,9 +19,10 @@ from raftpay.service.callers import TAKEN_BACK, bearer, current
 from raftpay.service.calls import FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, Refusals
 from raftpay.service.cursors import read_cursor, with_lineage
 from raftpay.service.group_commit import GroupCommit
+from raftpay.service.limited_writes import LimitedWrites
 from raftpay.service.openings import Openings
 from raftpay.service.overview import Overview
-from raftpay.service.own_accounts import complaint_about, only_theirs
+from raftpay.service.own_accounts import complaint_about, only_theirs, refusal
 from raftpay.service.protection import Protection
 from raftpay.service.reads import LinearizableReads
 
@@ -45,11 +46,12 @@ class Service:
         self.group_commit = GroupCommit(config, replica, self._refusals, protection.fence)
         self.reads = LinearizableReads(raft, self._refusals, config.limits)
         self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals, protection=protection)
+        writes = LimitedWrites(config, replica, self.group_commit, self.reads)
         # Any: each handler takes the request type of its row.
         self._handlers: dict[Operation[Any, Any], Callable[[Call, Any], None]] = {
             # Their requests arrive checked, in the byte format of the log.
-            Operations.create_accounts: self.group_commit.submit,
-            Operations.create_transfers: self.group_commit.submit,
+            Operations.create_accounts: writes.create_accounts,
+            Operations.create_transfers: writes.create_transfers,
             **{operation: partial(self._question, answer) for operation, answer in ANSWERS.items()},
             Operations.state_digest: self._state_digest,
             Operations.status: lambda call, _: call.answer(self.overview.status(self.group_commit.refusal)),
@@ -78,7 +80,7 @@ class Service:
                     return
             request = read()
             if caller.accounts and (complaint := complaint_about(operation, request, caller.accounts)):
-                call.refuse(FORBIDDEN, f"{caller.name} may use only accounts {caller.accounts}…: {complaint}")
+                call.refuse(FORBIDDEN, refusal(caller.name, caller.accounts, complaint))
                 return
             self._handlers[operation](call, request)
         except (ProtocolError, NotLeaderError, ClosedBooksError) as error:

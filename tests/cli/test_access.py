@@ -8,7 +8,6 @@ from pathlib import Path
 
 from click.testing import Result
 
-from raftpay.operations import Role
 from raftpay.ops.bench.books import PREFIX
 from raftpay_cli.exits import ExitCode
 from tests.cli.test_root import raftpay
@@ -32,6 +31,9 @@ def test_access_is_given_used_taken_back_and_on_record(tmp_path: Path) -> None:
             await run("transfer", "a", "b", "1.00", "--pending", "--id", "hold", certificate="shop.token")
             posts = [await run("transfer", "--post", "hold", "--id", "p", certificate="shop.token") for _ in range(2)]
             again = await run("access", "add", "shop", "--role", "payer")
+            empty = await run("access", "add", "wide", "--role", "payer", "--accounts", "")
+            kept = await run("access", "add", "kept", "--role", "reader", "--output", str(tls / "shop.token"))
+            taken = await run("access", "add", "shop", "--role", "payer", "--output", str(tls / "new.token"))
             removed = await run("access", "remove", "shop")
             unknown = await run("access", "remove", "shpo")
             late = await run("transfer", "create", "a", "b", "1.00", "--id", "t3", certificate="shop.token")
@@ -50,6 +52,10 @@ def test_access_is_given_used_taken_back_and_on_record(tmp_path: Path) -> None:
             assert (added.exit_code, paid.exit_code) == (ExitCode.OK, ExitCode.OK), paid.output
             assert "shop may use only accounts a…: lookup_accounts uses 'b'" in refused.stderr
             assert "name_taken" in again.stderr
+            assert again.stdout == empty.stdout == taken.stdout == ""
+            assert empty.exit_code == kept.exit_code == ExitCode.USAGE
+            assert (tls / "shop.token").read_text() == added.stdout
+            assert not (tls / "new.token").exists()
             assert "shpo was not in the list" in unknown.stderr
             assert "shpo" not in removed.stderr
             assert "the token is unknown, or was revoked" in late.stderr
@@ -77,13 +83,15 @@ def test_access_is_given_used_taken_back_and_on_record(tmp_path: Path) -> None:
 
 def test_a_bench_needs_access_to_its_own_accounts_only_once_they_are_open(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with running(tmp_path) as (cluster, admin, tls):
-            codes, said = [], ""
-            for name, accounts in (("limited", PREFIX), ("payer", ""), ("limited", PREFIX)):
+        async with running(tmp_path) as (cluster, _, tls):
+            codes, said, config = [], "", ["--config", str(cluster.config.path)]
+            for name, limit in (("limited", ["--accounts", PREFIX]), ("payer", []), ("limited", [])):
                 token = tls / f"{name}.token"
                 if not token.exists():
-                    token.write_text(await admin.add_access(name, Role.PAYER, accounts=accounts))
-                words = ["--config", str(cluster.config.path), "--certificate", str(token), "bench", "--json", "--yes"]
+                    await asyncio.to_thread(
+                        raftpay, "access", "add", name, "--role", "payer", *limit, "--output", str(token), *config
+                    )
+                words = [*config, "--certificate", str(token), "bench", "--json", "--yes"]
                 small = ["--seconds", "0.2", "--accounts", "10", "--batch", "50", "--payers", "4"]
                 # A process: it takes Ctrl-C, which no other thread can.
                 done = await asyncio.to_thread(

@@ -20,6 +20,7 @@ from raftpay.ledger import (
     queries,
 )
 from raftpay.ledger.histories import CHECKPOINT_ROWS
+from raftpay.ledger.slices import at_once
 from raftpay.ledger.window import WindowSizes
 from tests.ledger.real import pages
 from tests.ledger.sealed_in_memory import SealedInMemory, movements
@@ -505,3 +506,15 @@ def test_an_image_leaves_out_sealed_blocks_up_to_one_with_an_open_pending_transf
     assert pair.send(*again) == [result("exists"), result("exists"), result("id_already_failed")]
     posted = pair.send(Transfer("post", "", "", None, flags=POST, target_id="hold"))
     assert posted == [result("created" if is_open else "pending_transfer_already_voided")]
+
+
+def test_failed_ids_are_found_in_memory_sealed_and_while_recalled() -> None:
+    pair = Pair()
+    pair.send(Transfer("old", "a", "nobody", 1), Transfer("recalled", "a", "nobody", 1))
+    pair.fill("x")
+    pair.send(Transfer("new", "a", "nobody", 1), Transfer("recalled", "a", "b", 1))
+
+    assert pair.is_forgotten("x0")
+    for ledger in (pair.dropping, pair.keeping):
+        found = at_once(ledger.queries.failed_among(["old", "recalled", "new", "x0", "x99", "never"]))
+        assert found == {"old", "recalled", "new"}
