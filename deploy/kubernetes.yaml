@@ -7,7 +7,7 @@ metadata:
 spec:
   # Each pod has a name of its own, raftpay-0.raftpay, by which nodes and clients reach it.
   clusterIP: None
-  # Nodes must find each other before any of them can be ready.
+  # No pod is ready while the cluster takes no payments. Peers, clients and operators must reach them all the same.
   publishNotReadyAddresses: true
   selector: {app: raftpay}
   ports:
@@ -33,6 +33,8 @@ spec:
   replicas: 3
   # One after another, the first node would wait for the others to become ready, and they for it to start.
   podManagementPolicy: Parallel
+  # A rolling update of parallel pods stops one even while another is down, and ignores the disruption budget.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app: raftpay}
   template:
@@ -45,6 +47,12 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app: raftpay}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: raftpay}
       automountServiceAccountToken: false
       # A stop hands over leadership and takes a snapshot.
       terminationGracePeriodSeconds: 60
@@ -64,21 +72,24 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             - {name: RAFTPAY_CONFIG, value: /var/lib/raftpay/cluster.toml}
+          # The AWS_* variables for backups in S3.
+          envFrom:
+            - secretRef: {name: raftpay-s3, optional: true}
           ports:
             - {name: peer, containerPort: 7101}
             - {name: client, containerPort: 7201}
-          # It listens once its books are rebuilt from snapshot and journal.
+          # It listens once its ledger is rebuilt from snapshot and journal.
           startupProbe:
             tcpSocket: {port: client}
             periodSeconds: 2
             failureThreshold: 300
-          # Both ask this pod without DNS: while that is down, the nodes still work.
+          # Also fails while the leader takes no payments.
           readinessProbe:
             exec:
               command: [sh, -c, exec raftpay node ready --address 127.0.0.1:7201 --name "$RAFTPAY_NODE" --deadline 2]
             periodSeconds: 10
-            timeoutSeconds: 5
-          # Not tcpSocket: the kernel accepts connections for a process that hangs.
+            timeoutSeconds: 10
+          # Not tcpSocket: the kernel accepts connections for a process that hangs. It needs neither DNS nor a valid Secret.
           livenessProbe:
             exec:
               command: [sh, -c, exec raftpay node live --address 127.0.0.1:7201 --name "$RAFTPAY_NODE" --deadline 10]
@@ -92,13 +103,18 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftpay}
+            # A subPath does not follow the ConfigMap. Nor does a running node: restart the pods after a change.
             - {name: config, mountPath: /var/lib/raftpay/cluster.toml, subPath: cluster.toml}
             - {name: certificates, mountPath: /var/lib/raftpay/tls}
+            - {name: backup, mountPath: /var/lib/raftpay/backup}
       volumes:
         - name: config
           configMap: {name: raftpay}
         - name: certificates
           secret: {secretName: raftpay-tls, defaultMode: 0440}
+        # backup.key, never backup.identity.
+        - name: backup
+          secret: {secretName: raftpay-backup, optional: true, defaultMode: 0440}
   volumeClaimTemplates:
     - metadata:
         name: data
