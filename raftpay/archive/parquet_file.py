@@ -17,12 +17,13 @@ from numpy.typing import NDArray
 from raftpay import native, zstd
 from raftpay.archive.columns import Columns, Ints, Numbers
 from raftpay.archive.texts import ends_of, extremes_of, utf8_of
-from raftpay.archive.thrift import Value, array, binary, int32, int64, struct, varint, zigzag
+from raftpay.archive.thrift import FALSE, Value, array, binary, int8, int32, int64, struct, varint, zigzag
 
 # About 4 groups per segment that can be read separately.
 ROW_GROUP_ROWS: Final = 32_768
 _MAGIC: Final = b"PAR1"
-_AUTHOR: Final = b"raftpay"
+# The writer's own version, not the release's: the same rows then give the same bytes until this module changes.
+_AUTHOR: Final = b"raftpay version 0.2.0"
 # Higher levels take several times as long and save nothing.
 _ZSTD_LEVEL: Final = 1
 _BLOCK: Final = 128
@@ -35,12 +36,13 @@ _DELTA_BINARY_PACKED, _DELTA_LENGTH_BYTE_ARRAY = map(int32, (5, 6))
 _UNCOMPRESSED, _ZSTD = map(int32, (0, 6))
 _REQUIRED, _DATA_PAGE, _RLE = map(int32, (0, 0, 3))
 # What schema and metadata say of a column, by its type in the table: the type that is stored, and what it stands for.
-_TEXT: Final = {1: _BYTE_ARRAY}, {6: int32(0)}
+# The latter is said twice, as the format requires: as ConvertedType (6) and as LogicalType (10).
+_TEXT: Final = {1: _BYTE_ARRAY}, {6: int32(0), 10: struct({1: struct({})})}
 _TYPES: Final = {
     "<i8": ({1: _INT64}, {}),
     "<i4": ({1: _INT32}, {}),
-    "<u4": ({1: _INT32}, {6: int32(13)}),
-    "<u2": ({1: _INT32}, {6: int32(12)}),
+    "<u4": ({1: _INT32}, {6: int32(13), 10: struct({10: struct({1: int8(32), 2: FALSE})})}),
+    "<u2": ({1: _INT32}, {6: int32(12), 10: struct({10: struct({1: int8(16), 2: FALSE})})}),
 }
 
 
@@ -122,7 +124,8 @@ def parquet_file(columns: Columns, about: Mapping[str, str]) -> bytes:
     ]
     _, foot = struct(
         {
-            1: int32(2),
+            # Always 1, says parquet.thrift, whatever encodings are used.
+            1: int32(1),
             2: array(schema),
             3: int64(len(columns)),
             4: array(groups),
@@ -148,7 +151,8 @@ def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: i
         9: int64(place),
         12: struct({3: int64(0), 5: binary(page.greatest), 6: binary(page.least)}),
     }
-    return struct({2: int64(place), 3: struct(described)})
+    # file_offset (2) is deprecated, and 0 when the metadata are only in the footer.
+    return struct({2: int64(0), 3: struct(described)})
 
 
 def _packed(cells: Numbers) -> bytes:

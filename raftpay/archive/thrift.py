@@ -1,9 +1,12 @@
 """Thrift's compact protocol, as far as the metadata of a Parquet file needs it. Only writes."""
 
 from collections.abc import Sequence
+from typing import Final
 
 # A value's type in the protocol, and its bytes.
 Value = tuple[int, bytes]
+# As a field of a struct, a boolean is only its type.
+FALSE: Final[Value] = (2, b"")
 
 
 def varint(number: int) -> bytes:
@@ -19,6 +22,10 @@ def varint(number: int) -> bytes:
 def zigzag(number: int) -> bytes:
     """A number of either sign; small ones are short."""
     return varint(number << 1 if number >= 0 else (-number << 1) - 1)
+
+
+def int8(number: int) -> Value:
+    return 3, number.to_bytes(1, signed=True)
 
 
 def int32(number: int) -> Value:

@@ -82,3 +82,13 @@ def test_each_row_group_has_the_least_and_the_greatest_value_of_each_column(tmp_
         rows = slice(group * ROW_GROUP_ROWS, (group + 1) * ROW_GROUP_ROWS)
         cells = columns.texts[name][rows] if name in columns.texts else columns.numbers[name][rows].tolist()
         assert (least, greatest, nulls) == (str(min(cells)), str(max(cells)), 0), name
+
+
+def test_the_metadata_are_what_the_format_asks_of_a_writer(tmp_path: Path, columns: Columns) -> None:
+    meanings = dict(query(tmp_path, "SELECT name, logical_type FROM parquet_schema(FILE)"))
+    ((author, version),) = query(tmp_path, "SELECT created_by, format_version FROM parquet_file_metadata(FILE)")
+
+    assert meanings["id"] == "StringType()"
+    assert all(meanings[name].startswith("IntType(") and "isSigned=0" in meanings[name] for name in ("debit", "code"))
+    assert (author.split()[:2], version) == (["raftpay", "version"], 1)
+    assert query(tmp_path, "SELECT DISTINCT coalesce(file_offset, 0) FROM parquet_metadata(FILE)") == [(0,)]
