@@ -27,7 +27,7 @@ _TABLE_ROWS_MAX: Final = 1_000
 @click.command(cls=Command)
 @click.argument("query", metavar="QUERY")
 @click.option(
-    "--node", metavar="NAME", help="The node whose files to read. [default: the leader, else the one with most]"
+    "--node", metavar="NAME", help="The node whose files to read. [default: the leader, else the most recent]"
 )
 @click.option(
     "--data",
@@ -42,7 +42,7 @@ _TABLE_ROWS_MAX: Final = 1_000
 )
 @pass_settings
 def sql(settings: Settings, query: str, node: str | None, data: Path | None, sealed: bool) -> int:
-    """Query the history of a node in SQL (DuckDB's). It is read from the files; the node may be running or not.
+    """Query the history of a node in SQL (DuckDB's). Reads the node's files, whether or not it runs.
 
     The views are transfers, postings (each transfer once for each of its accounts), accounts (with their balances),
     failed and segments. They have everything that was committed when the command started; stderr says how far they
@@ -50,6 +50,8 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
 
     Amounts are integers in minor units. `amount` includes holds; to add up money, use `moved` in transfers, or `change`
     in postings, which is positive if the account was credited and negative if it was debited.
+
+    Times are UTC unless you give a zone: time >= '2026-01-31T09:00+01:00', time > now() - INTERVAL 1 HOUR.
 
     \b
     raftpay sql "DESCRIBE transfers"
@@ -64,8 +66,8 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
     rows = list(answer.rows if settings.is_json else islice(answer.rows, _TABLE_ROWS_MAX + 1))
     if not settings.is_json and len(rows) > _TABLE_ROWS_MAX:
         raise QueryError(
-            f"the answer has more rows than a table can show, {_TABLE_ROWS_MAX:,}: add them up, add a LIMIT, or use "
-            "--json"
+            f"the answer has more rows than a table can show, {_TABLE_ROWS_MAX:,}: aggregate them, add a LIMIT, or "
+            "use --json"
         )
     names = answer.columns
     value = [{name: _json_value(cell) for name, cell in zip(names, row, strict=True)} for row in rows]

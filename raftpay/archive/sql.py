@@ -12,6 +12,7 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -19,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from raftpay.archive.chain import Manifest, file_name
 from raftpay.archive.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFERS, SegmentColumns
 from raftpay.archive.parquet import column_types, quoted, rows_of
+from raftpay.archive.sql_times import in_utc
 from raftpay.errors import CorruptionError, QueryError
 from raftpay.ledger.transfers import EXPIRY, PENDING, POST, REVERSAL, TARGETED, VOID
 
@@ -72,30 +74,63 @@ def ask(root: Path, manifests: Sequence[Manifest], query: str, recent: Sequence[
     )
     files = [str(root / name) for manifest in manifests for name in manifest.file_names]
     try:
-        statements = connection.extract_statements(query)
-        if [statement.type for statement in statements] != [duckdb.StatementType.SELECT]:
-            found = ", ".join(statement.type.name for statement in statements) or "nothing"
-            raise QueryError(f"expected one SELECT, found {found}: history is read-only")
-        parsed = connection.execute("SELECT json_serialize_sql(?::VARCHAR)", [query]).fetchall()[0][0]
-        _check_only_reads(json.loads(parsed))
         _keep_answers_right(connection)
-        # From here on DuckDB can open no other file, and none of these settings can be changed.
+        # From here on DuckDB can open no other file, and none of these settings can be changed. That comes before the
+        # query is parsed: DuckDB 1.4.0 reads files while it parses IMPORT DATABASE.
         connection.execute(f"SET allowed_paths = [{', '.join(map(quoted, files))}]")
         connection.execute("SET enable_external_access = false")
         connection.execute("SET lock_configuration = true")
+        tree = _parsed(connection, query)
         _load(connection, recent)
+        # First without the files, whose scans DuckDB 2.0 cannot describe in a plan. The types are the same.
+        for view in (*_views(root, ()), _segments(manifests)):
+            connection.execute(view)
+        exact = _interruptible(connection, lambda: in_utc(connection, query, tree))
         for view in _views(root, manifests):
             connection.execute(view)
-        cursor = _interruptible(connection, lambda: connection.execute(statements[0]))
+        return _interruptible(connection, lambda: _answer(connection, exact, files))
     except duckdb.Error as error:
         raise _explained(error, files, _HINT) from error
-    return Answer(_distinct([column[0] for column in cursor.description or ()]), _rows(cursor, duckdb.Error, files))
+
+
+def _parsed(connection: "DuckDBPyConnection", query: str) -> dict[str, Value]:
+    """The query as DuckDB parses it. Raises QueryError unless it only reads."""
+    found = ", ".join(statement.type.name for statement in connection.extract_statements(query))
+    if found != "SELECT":
+        raise QueryError(f"expected one SELECT, found {found or 'nothing'}: history is read-only")
+    tree: dict[str, Value] = json.loads(
+        connection.execute("SELECT json_serialize_sql(?::VARCHAR)", [query]).fetchall()[0][0]
+    )
+    _check_only_reads(tree)
+    return tree
+
+
+def _answer(connection: "DuckDBPyConnection", query: str, files: Sequence[str]) -> Answer:
+    error, relation = import_module("duckdb").Error, connection.sql(query)
+    zoned = [str(kind) == "TIMESTAMP WITH TIME ZONE" for kind in relation.types]
+    if not any(zoned):
+        cursor = connection.execute(query)
+        return Answer(_distinct([column[0] for column in cursor.description]), _rows(cursor, error, files))
+    # DuckDB 1.4 needs the package pytz to return a time with a zone, so the zone is added here.
+    columns = (f"#{place}::TIMESTAMP" if is_zoned else f"#{place}" for place, is_zoned in enumerate(zoned, 1))
+    cursor = connection.execute(relation.project(", ".join(columns)).sql_query())
+    rows = (
+        tuple(_as_utc(cell) if is_zoned else cell for cell, is_zoned in zip(row, zoned, strict=True))
+        for row in _rows(cursor, error, files)
+    )
+    return Answer(_distinct(relation.columns), rows)
+
+
+def _as_utc(cell: Value) -> Value:
+    return cell.replace(tzinfo=UTC) if isinstance(cell, datetime) else cell
 
 
 def _keep_answers_right(connection: "DuckDBPyConnection") -> None:
-    """Turn off the optimizer that merges equal parts of a query: with it, DuckDB 2.0.1 sums the postings of all
-    accounts under one of them.
+    """Make answers independent of this machine's time zone, and turn off the optimizer that merges equal parts of a
+    query: with it, DuckDB 2.0.1 sums the postings of all accounts under one of them.
     """
+    connection.execute("SET TimeZone = 'UTC'")
+    connection.execute("SET Calendar = 'gregorian'")
     wrong = "common_subplan"
     if connection.execute("SELECT 1 FROM duckdb_optimizers() WHERE name = ?", [wrong]).fetchall():
         connection.execute(f"SET disabled_optimizers = {quoted(wrong)}")
@@ -134,6 +169,8 @@ def _explained(error: Exception, files: Sequence[str], hint: str = "") -> QueryE
     first = str(error).partition("\n")[0]
     if any(file in first for file in files):
         return CorruptionError(f"sealed history cannot be read: {first}. {DAMAGE_ADVICE}")
+    if "TIMESTAMP_NS" in first and "WITH TIME ZONE" in first:
+        hint = "\nThe ledger's times are in UTC without a zone: add ::TIMESTAMP to the value that has one"
     return QueryError(f"{error}{hint}")
 
 
@@ -183,17 +220,20 @@ def _views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
             if table.name in manifest.tables
         ]
         # By name, so that the widest type of a column wins: links once had 32 bits.
-        sealed = f"SELECT * FROM read_parquet([{', '.join(files)}], union_by_name = true) UNION ALL " if files else ""
-        yield f"CREATE VIEW all_{table.name} AS {sealed}SELECT * FROM recent_{table.name}"
+        # A folder such as env=prod is not a column.
+        options = "union_by_name = true, hive_partitioning = false"
+        sealed = f"SELECT * FROM read_parquet([{', '.join(files)}], {options}) UNION ALL " if files else ""
+        yield f"CREATE OR REPLACE VIEW all_{table.name} AS {sealed}SELECT * FROM recent_{table.name}"
     assert (TRANSFERS, ACCOUNTS, FAILED) == TABLES, "what follows names their columns"
     yield (
-        f"CREATE VIEW transfers AS SELECT t.row, t.id, {_KIND} AS kind, d.id AS debit_account, c.id AS credit_account, "
+        f"CREATE OR REPLACE VIEW transfers AS SELECT t.row, t.id, {_KIND} AS kind, "
+        "d.id AS debit_account, c.id AS credit_account, "
         f"t.amount, {_MOVED} AS moved, d.currency, t.code, t.reference, t.flags, "
         f"CASE WHEN t.flags & {TARGETED} != 0 THEN t.link END AS target_row, t.target_amount, t.timeout_s, "
         f"t.timestamp, make_timestamp_ns(t.timestamp) AS time, {', '.join(f't.{name}' for name in BALANCES)} "
         "FROM all_transfers t JOIN all_accounts d ON d.row = t.debit JOIN all_accounts c ON c.row = t.credit"
     )
-    yield f"CREATE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
+    yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
     last = ", ".join(f"arg_max({name}, row) AS {name}" for name in _OWN_BALANCES)
     balances = ", ".join(f"coalesce(p.{name}, 0) AS {name}" for name in _OWN_BALANCES)
     sides = " UNION ALL ".join(
@@ -202,13 +242,12 @@ def _views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
         for side in ("debit", "credit")
     )
     yield (
-        "CREATE VIEW accounts AS SELECT a.row AS number, a.id, a.currency, a.code, a.reference, a.flags, "
+        "CREATE OR REPLACE VIEW accounts AS SELECT a.row AS number, a.id, a.currency, a.code, a.reference, a.flags, "
         "a.overdraft_limit, a.created_at, make_timestamp_ns(a.created_at) AS created, "
         f"coalesce(p.entries, 0) AS entries, {balances} FROM all_accounts a "
         f"LEFT JOIN (SELECT number, count(*) AS entries, {last} FROM ({sides}) GROUP BY number) p ON p.number = a.row"
     )
-    yield "CREATE VIEW failed AS SELECT row AS number, id FROM all_failed"
-    yield _segments(manifests)
+    yield "CREATE OR REPLACE VIEW failed AS SELECT row AS number, id FROM all_failed"
 
 
 def _side(side: str, other: str) -> str:
@@ -224,9 +263,8 @@ def _side(side: str, other: str) -> str:
 def _segments(manifests: Sequence[Manifest]) -> str:
     names = "number, first_row, rows, failed, accounts, time, digest"
     if not manifests:
-        return (
-            f"CREATE VIEW segments AS SELECT {', '.join(f'NULL AS {name}' for name in names.split(', '))} WHERE false"
-        )
+        nulls = ", ".join(f"NULL AS {name}" for name in names.split(", "))
+        return f"CREATE VIEW segments AS SELECT {nulls} WHERE false"
     lines = [
         f"({manifest.number}, {manifest.rows.first}, {manifest.rows.count}, "
         f"{manifest.failed.count}, {manifest.accounts.count}, "

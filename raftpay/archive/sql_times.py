@@ -1,0 +1,187 @@
+"""Makes the times in an SQL query mean what was typed. sql.py calls this once the views exist.
+
+The ledger's times are TIMESTAMP_NS in UTC, because DuckDB 1.4 has no type with both a zone and nanoseconds, and the
+transfers of one batch are a nanosecond apart. DuckDB does three things with that type that nobody expects:
+1. It refuses to compare it with `now()` or another TIMESTAMPTZ. These are cast to TIMESTAMP, which is exact in UTC.
+2. It drops the zone of a text that it reads as such a time. The text is rewritten in UTC.
+3. `time AT TIME ZONE 'Asia/Tokyo'` takes it for a time in Tokyo. That is refused.
+
+DuckDB's own parser and binder say where these occur. Any other query runs as it was typed.
+"""
+
+import json
+import re
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from raftpay.errors import QueryError
+from raftpay.times import parse_time
+
+if TYPE_CHECKING:
+    from duckdb import DuckDBPyConnection
+
+Node = dict[str, Any]  # Any: JSON, whose shape differs a little between releases of DuckDB
+
+# A date and perhaps a time of day, in any form that DuckDB reads, followed by something other than UTC.
+_WITH_ZONE: Final = re.compile(r"\s*\d+([-/ \\])\d+\1\d++(?:[T ]+[\d:.]++)?+\s*+(?!(?:Z|UTC|[+-]00(?::?00)?)\s*$)\S")
+_ZONED_FUNCTIONS: Final = {
+    *("now", "get_current_timestamp", "transaction_timestamp"),
+    *("to_timestamp", "make_timestamptz", "timezone"),
+}
+_ZONED_TYPE: Final = re.compile(r"TIMESTAMPTZ|TIMESTAMP WITH TIME ZONE", re.IGNORECASE)
+
+
+def in_utc(connection: "DuckDBPyConnection", query: str, tree: Node) -> str:
+    """The query to run in its place. tree: as `json_serialize_sql` gives it; it is changed. Raises QueryError."""
+    has_texts = any(map(_zoned_text, _nodes(tree)))
+    if not has_texts and not any(map(_is_zoned, _nodes(tree))):
+        return query
+    plan = _plan(connection, query)
+    complaint = plan.get("error_message", "")
+    if "TIMESTAMP_NS" in complaint and _ZONED_TYPE.search(complaint):
+        _cast_zoned(tree, _select_item(connection, "NULL::TIMESTAMP"))
+        query = _sql(connection, tree)
+        plan = _plan(connection, query)
+    if plan["error"]:
+        if has_texts:
+            raise QueryError(plan["error_message"])
+        return query
+    _check_conversions(plan)
+    return _sql(connection, tree) if has_texts and _rewrite_texts(tree, plan) else query
+
+
+def _plan(connection: "DuckDBPyConnection", query: str) -> Node:
+    """The query with the type of each expression, or an error."""
+    plan: Node = json.loads(connection.execute("SELECT json_serialize_plan(?::VARCHAR)", [query]).fetchall()[0][0])
+    return plan
+
+
+def _sql(connection: "DuckDBPyConnection", tree: Node) -> str:
+    return str(connection.execute("SELECT json_deserialize_sql(?::JSON)", [json.dumps(tree)]).fetchall()[0][0])
+
+
+def _select_item(connection: "DuckDBPyConnection", expression: str) -> Node:
+    parsed = connection.execute("SELECT json_serialize_sql(?::VARCHAR)", [f"SELECT {expression}"]).fetchall()[0][0]
+    item: Node = json.loads(parsed)["statements"][0]["node"]["select_list"][0]
+    return item
+
+
+def _nodes(part: object) -> Iterator[Node]:
+    """All objects in the JSON, each before those in it."""
+    if isinstance(part, dict):
+        yield part
+        part = list(part.values())
+    if isinstance(part, list):
+        for item in part:
+            yield from _nodes(item)
+
+
+# ---- 1. values with a zone
+
+
+def _is_now(node: Node) -> bool:
+    return [str(name).lower() for name in node.get("column_names", ())] == ["current_timestamp"]
+
+
+def _is_zoned(node: Node) -> bool:
+    """Whether this node of a parsed query may make a TIMESTAMPTZ."""
+    if node.get("class") == "CAST":
+        return bool(_ZONED_TYPE.search(json.dumps(node.get("type_expr") or node["cast_type"])))
+    return _is_now(node) or str(node.get("function_name")).lower() in _ZONED_FUNCTIONS
+
+
+def _cast_zoned(tree: Node, cast: Node) -> None:
+    """Wraps the outermost of them in the cast. Inside AT TIME ZONE they stay, because their type is its direction."""
+    zoned = list(filter(_is_zoned, _nodes(tree)))
+    for node in zoned:
+        typed = {id(one) for part in _nodes(node) if part.get("class") == "CAST" for one in _nodes(part)}
+        columns = (one for one in _nodes(node) if one.get("class") == "COLUMN_REF" and not _is_now(one))
+        if node.get("function_name") == "timezone" and any(id(one) not in typed for one in columns):
+            # The column may be one of those whose type would change.
+            return
+    inner = {id(one) for node in zoned for one in _nodes(list(node.values()))}
+    for node in (node for node in zoned if id(node) not in inner):
+        wrapped = {**cast, "alias": node["alias"], "child": {**node, "alias": ""}}
+        node.clear()
+        node.update(wrapped)
+
+
+# ---- 2. texts with a zone
+
+
+def _zoned_text(node: Node) -> str:
+    """The text, if this constant of a parsed query or of a plan looks like a time with a zone; otherwise ""."""
+    if node.get("type") != "VALUE_CONSTANT":
+        return ""
+    holder, key = _text_place(node)
+    text = holder.get(key)
+    return text if isinstance(text, str) and _WITH_ZONE.match(text) else ""
+
+
+def _text_place(constant: Node) -> tuple[Node, str]:
+    return (constant["literal"], "text") if "literal" in constant else (constant["value"], "value")
+
+
+def _casts(plan: Node) -> Iterator[tuple[Node, str]]:
+    """Each expression that is cast, and its new type as JSON."""
+    for node in _nodes(plan):
+        if node.get("type") == "OPERATOR_CAST":
+            yield node.get("child") or node["children"][0], json.dumps(node["return_type"])
+
+
+def _rewrite_texts(tree: Node, plan: Node) -> bool:
+    """Writes those in UTC whose zone would be dropped. Returns whether there were any."""
+    uses: dict[str, set[str]] = {}
+    types = {id(child): kind for child, kind in _casts(plan)}
+    for node in filter(_zoned_text, _nodes(plan)):
+        uses.setdefault(_zoned_text(node), set()).add(_use(types.get(id(node), "")))
+    # A text may become a time later, as a column or in a list.
+    has_late_cast = any(
+        _use(kind) in ("time", "date") and "VARCHAR" in json.dumps(child.get("return_type"))
+        for child, kind in _casts(plan)
+    )
+    is_changed = False
+    for node in filter(_zoned_text, _nodes(tree)):
+        text = _zoned_text(node)
+        # The arguments of `range` are evaluated before there is a plan.
+        found = uses.get(text, {"time"})
+        if "date" in found or ("text" in found and ("time" in found or has_late_cast)):
+            raise QueryError(f"the zone of {text!r} would be dropped here: write TIMESTAMPTZ before it, or use UTC")
+        if "time" in found:
+            holder, key = _text_place(node)
+            holder[key], is_changed = _utc_text(text), True
+    return is_changed
+
+
+def _use(kind: str) -> str:
+    if _ZONED_TYPE.search(kind):
+        return "zoned"
+    return "time" if "TIMESTAMP" in kind else "date" if '"DATE"' in kind else "text"
+
+
+def _utc_text(text: str) -> str:
+    try:
+        seconds, nanoseconds = divmod(parse_time(text).start, 10**9)
+        return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}.{nanoseconds:09d}"
+    except (ValueError, OverflowError) as error:
+        raise QueryError(str(error)) from error
+
+
+# ---- 3. AT TIME ZONE
+
+
+def _check_conversions(plan: Node) -> None:
+    for node in _nodes(plan):
+        name = node["qname"]["path"][-1] if "qname" in node else node.get("name")
+        if name != "timezone" or len(node.get("children", ())) != 2:
+            continue
+        zone, time = node["children"]
+        if time["type"] == "OPERATOR_CAST" and _use(json.dumps(time["return_type"])) == "time":
+            time = time.get("child") or time["children"][0]
+        is_utc = str(zone.get("value", {}).get("value")).upper() in ("UTC", "ETC/UTC", "GMT")
+        if time.get("return_type", {}).get("id") == "TIMESTAMP_NS" and not is_utc:
+            raise QueryError(
+                "the ledger's times are in UTC, but AT TIME ZONE would take them for times in the other zone. For "
+                "local time write: time::TIMESTAMPTZ AT TIME ZONE 'Europe/Paris'"
+            )
