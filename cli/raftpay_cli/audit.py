@@ -26,9 +26,9 @@ class Entry(msgspec.Struct, frozen=True):
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @pass_settings
 def audit(settings: Settings, begin: str | None, end: str | None, limit: int) -> int:
-    """Show who froze accounts, set limits, gave or took back access, or changed the members; the newest first.
+    """Show who froze accounts, set limits, granted or revoked access, or changed the members; newest first.
 
-    A change of the members is recorded before it is made: one that then failed is here, too.
+    A member change is recorded before it is made, so one that then failed is listed too.
     """
     asked = period(begin, end)
     query = AccountQuery(ACTS, newest_first=True)

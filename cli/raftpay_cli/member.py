@@ -73,10 +73,10 @@ def _show(settings: Settings) -> None:
     """The members according to the leader if there is one: only it knows how far the others are."""
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     if view.members is None:
-        seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'knows of none yet'}" for node in view.nodes)
+        seen = "; ".join(f"{node.name} ({node.address}): {node.problem or 'has no list yet'}" for node in view.nodes)
         raise NotCommitted(f"no node knows the members. {seen}")
     if view.leader is None:
-        say("No node leads: this is the newest list that any node has, and its last change may be undone.")
+        say("There is no leader. This is the newest list that any node has; its last change may still be undone.")
     found = view.members
     emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: _tables(found))
 

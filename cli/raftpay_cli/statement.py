@@ -36,7 +36,7 @@ def statement(settings: Settings, account_id: str, begin: str | None, end: str |
     """Print a statement of ACCOUNT: opening balance, each transfer that moved money, totals, closing balance.
 
     --from 2026-01-01 --to 2026-01-31 is January. Without --from it begins with the account, without --to it ends with
-    what was in the books when the command started. Pending transfers are not listed until they are posted (see
+    what was in the ledger when the command started. Pending transfers are not listed until they are posted (see
     history).
     """
     asked = period(begin, end)
@@ -63,7 +63,7 @@ def _complaint(found: Statement) -> str:
     return (
         f"the statement of {found.account.id} does not add up: opening balance and lines exceed the closing balance by "
         f"{debits} minor units of debits and {credits_} of credits, expected 0. If transfers with past dates were "
-        "imported just now, run it again; otherwise the books are damaged: run `raftpay check --deep`"
+        "imported just now, run it again; otherwise the ledger is corrupt: run `raftpay check --deep`"
     )
 
 

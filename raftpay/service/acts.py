@@ -143,7 +143,7 @@ class Acts:
         """Start a new ledger, as requested by an operator."""
         if self._config.standby is not None and not self._raft.members:
             raise ProtocolError(
-                "a standby begins with the books that it follows: fill its directories with `raftpay restore`"
+                "a standby starts from a backup, not empty: fill its data directories with `raftpay restore`"
             )
         try:
             is_new = self._raft.found(asked.founders)

@@ -24,7 +24,7 @@ _INCLUDED: Final[dict[Role, set[Role]]] = {
 }
 
 
-TAKEN_BACK: Final = "has no access any more: an admin has taken it back"
+TAKEN_BACK: Final = "has no access any more: an admin has revoked it"
 
 
 @dataclass(frozen=True, slots=True)

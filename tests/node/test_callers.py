@@ -95,7 +95,7 @@ def test_a_question_that_waited_while_access_was_taken_back_is_refused(
             assert error is not None
             assert (error.code, error.message) == (
                 "forbidden",
-                "ann has no access any more: an admin has taken it back",
+                "ann has no access any more: an admin has revoked it",
             )
 
     run_scenario(scenario)
