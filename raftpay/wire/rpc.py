@@ -7,6 +7,8 @@ through `decode_value`. So a batch of events, sent as one bin, passes through wi
 Rules: 1. Any bytes give messages or ProtocolError, and memory stays proportional to message_bytes_max.
 2. After a ProtocolError from `feed` message boundaries are lost: the connection is closed.
 3. A ProtocolError from `decode_value` concerns one message: it is answered, and the connection stays open.
+4. A notification (`[2, method, params]`) is a ProtocolError on purpose. It can get no reply, so a payment sent that way
+   to a follower, or refused by the ledger, would be lost without a word.
 """
 
 from collections.abc import Sequence
@@ -25,9 +27,11 @@ MESSAGE_ID_MAX: Final = 2**32 - 1
 # The boundary finder's buffer never shrinks; one that grew past this is replaced once it is empty.
 BORDER_BUFFER_BYTES: Final = 256 * 1024
 
-# The first byte of every message: a msgpack array of four. 0x93, an array of three, would be a notification.
+# A message is a msgpack array of four, which nearly all encoders begin with this byte.
 _MESSAGE_START: Final = 0x94
 _NOTIFICATION_START: Final = 0x93
+# By first byte: the header sizes of array 16 and array 32, which may hold four elements just as well.
+_LONG_HEADER_BYTES: Final = {0xDC: 3, 0xDD: 5}
 # A node that requires certificates replies with this to clients without TLS.
 _TLS_ALERT: Final = 0x15
 
@@ -128,7 +132,7 @@ class RpcDecoder:
         messages: list[RpcMessage] = []
         start = 0
         while start < len(self._buffer):
-            self._check_start(self._buffer[start])
+            self._check_start(bytes(self._buffer[start : start + 5]))
             end = self._find_end(start)
             if end is None:
                 break
@@ -158,8 +162,15 @@ class RpcDecoder:
         return end if is_whole else None
 
     @staticmethod
-    def _check_start(byte: int) -> None:
-        """Reject what cannot be a message at its first byte, rather than wait for its end."""
+    def _check_start(head: bytes) -> None:
+        """Reject what cannot be a message at its header, rather than wait for its end."""
+        byte = head[0]
+        if byte in _LONG_HEADER_BYTES:
+            if len(head) < _LONG_HEADER_BYTES[byte]:
+                return
+            if (length := array_length(head)) not in (3, 4):
+                raise ProtocolError(f"a message is an array of {length}, expected four: [0, id, method, params]")
+            byte = _MESSAGE_START if length == 4 else _NOTIFICATION_START
         if byte == _MESSAGE_START:
             return
         if byte == _NOTIFICATION_START:

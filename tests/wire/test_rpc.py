@@ -136,6 +136,8 @@ def test_any_bytes_in_a_value_give_the_value_or_a_protocol_error(value: bytes) -
         pytest.param(b"GET / HTTP/1.1\r\n", "begins with byte 0x47", id="http"),
         pytest.param(b"\x16\x03\x01", "does not speak MessagePack-RPC", id="tls"),
         pytest.param(msgpack.packb([2, "note", []]), "notifications are not accepted", id="notification"),
+        pytest.param(b"\xdc\x00\x03\x02", "notifications are not accepted", id="notification as array 16"),
+        pytest.param(b"\xdd\x00\x01\x00\x00", "an array of 65536, expected four", id="a long array"),
         pytest.param(msgpack.packb([5, 1, "m", []]), r"Invalid value 5 - at `\$\[0\]`", id="unknown kind"),
         pytest.param(msgpack.packb([0, -1, "m", []]), r"Expected `int` >= 0 - at `\$\[1\]`", id="negative id"),
         pytest.param(msgpack.packb([0, 2**32, "m", []]), r"<= 4294967295 - at `\$\[1\]`", id="id too large"),
@@ -153,6 +155,16 @@ def test_any_bytes_in_a_value_give_the_value_or_a_protocol_error(value: bytes) -
 def test_what_is_no_message_is_refused_with_the_reason(stream: bytes, words: str) -> None:
     with pytest.raises(ProtocolError, match=words):
         RpcDecoder().feed(stream)
+
+
+@pytest.mark.parametrize("header", [b"\xdc\x00\x04", b"\xdd\x00\x00\x00\x04"])
+def test_a_message_may_be_an_array_16_or_32(header: bytes) -> None:
+    short = encode_request(7, "status", [])
+    stream, decoder = header + short[1:], RpcDecoder()
+
+    byte_by_byte = [message for byte in stream for message in decoder.feed(bytes([byte]))]
+
+    assert byte_by_byte == RpcDecoder().feed(stream) == RpcDecoder().feed(short)
 
 
 def test_a_request_carries_its_params_undecoded() -> None:
