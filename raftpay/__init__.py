@@ -28,17 +28,19 @@ if TYPE_CHECKING:
         TransferQuery,
         TransferRecord,
     )
+    from raftpay.payments.decimals import to_decimal, to_minor
+    from raftpay.payments.money import AmountError
 
 __version__ = "0.2.0"
 
 # fmt: off
 __all__ = [
-    "Account", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AsyncClient", "BalanceRecord",
-    "BooksRestored",
+    "Account", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AmountError", "AsyncClient",
+    "BalanceRecord", "BooksRestored",
     "Client", "ClientError", "CreateAccountResult", "CreateTransferResult", "CurrencyTotals", "NodeStatus",
     "NotCommitted", "OperatorAction", "OperatorResult", "Outcome", "OutcomeUnknown", "Outcomes", "Page", "RaftpayError",
     "Rejected", "ResultClass", "StateDigest", "Transfer", "TransferFlag", "TransferQuery", "TransferRecord",
-    "TrialBalance", "__version__", "new_id",
+    "TrialBalance", "__version__", "new_id", "to_decimal", "to_minor",
 ]
 
 _ROOMS: Final = {
@@ -46,6 +48,8 @@ _ROOMS: Final = {
         "AsyncClient", "Client", "NodeStatus", "Outcome", "Outcomes", "StateDigest", "TrialBalance", "new_id",
     },
     "raftpay.errors": {"BooksRestored", "ClientError", "NotCommitted", "OutcomeUnknown", "RaftpayError", "Rejected"},
+    "raftpay.payments.decimals": {"to_decimal", "to_minor"},
+    "raftpay.payments.money": {"AmountError"},
 }
 # fmt: on
 

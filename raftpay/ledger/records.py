@@ -8,7 +8,7 @@ from typing import Final, Generic, Literal, TypeVar
 
 from msgspec import Struct
 
-from raftpay.ledger.types import TIME_MAX
+from raftpay.ledger.types import TIME_MAX, AccountFlag
 
 QUERY_LIMIT_MAX: Final = 8190
 
@@ -31,7 +31,7 @@ class Results(Struct, frozen=True, array_like=True):
 
 
 class AccountRecord(Struct, frozen=True):
-    """An account as it stands. Amounts in minor units, created_at in nanoseconds since the epoch.
+    """The current state of an account. Amounts are in minor units, created_at in nanoseconds since the epoch.
 
     overdraft_limit: the current one, which an operator may have changed since the account was opened.
     """
@@ -49,12 +49,32 @@ class AccountRecord(Struct, frozen=True):
     credits_pending: int
     credits_posted: int
 
+    @property
+    def balance(self) -> int:
+        """Posted credits less posted debits, whatever the account's flags. Pending transfers do not count."""
+        return self.credits_posted - self.debits_posted
+
+    @property
+    def available(self) -> int | None:
+        """The largest transfer that the account's limit allows now. None if it has no limit; 0 if frozen or closed.
+
+        With DEBITS_MUST_NOT_EXCEED_CREDITS, what can be debited: balance - debits_pending + overdraft_limit.
+        With CREDITS_MUST_NOT_EXCEED_DEBITS, what can be credited: -balance - credits_pending.
+        """
+        if self.status != "open":
+            return 0
+        if self.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
+            return self.balance - self.debits_pending + self.overdraft_limit
+        if self.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
+            return -self.balance - self.credits_pending
+        return None
+
 
 class TransferRecord(Struct, frozen=True):
-    """A transfer as it is in the books, with the fields that a post, void or reversal takes over from its target.
+    """A transfer in the ledger. A post, void or reversal has the accounts and the currency of its target.
 
     amount: what it moved; for a balancing transfer, what the limit allowed; for a void, what it released.
-    pending_status: what became of a PENDING transfer; empty for every other kind.
+    pending_status: the current state of a PENDING transfer; empty for every other kind.
     """
 
     id: str
@@ -84,6 +104,11 @@ class BalanceRecord(Struct, frozen=True):
     credits_pending: int
     credits_posted: int
     transfer_id: str = ""
+
+    @property
+    def balance(self) -> int:
+        """Posted credits less posted debits."""
+        return self.credits_posted - self.debits_posted
 
 
 class CurrencyTotals(Struct, frozen=True):
@@ -117,7 +142,8 @@ class Page(Struct, Generic[Item], frozen=True):
     """Part of an answer. cursor: pass it in the next query to continue; empty at the end.
 
     A page may hold fewer items than the limit, even none, and still have a cursor. The work per page is bounded: at
-    most 256 items for one account, 2,048 transfers otherwise, and a limited number of rows scanned.
+    most 256 items for one account, 2,048 transfers otherwise, and a limited number of rows scanned. The clients'
+    `iter_` methods follow the cursors for you.
     """
 
     items: list[Item]
@@ -128,7 +154,7 @@ class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
     """Asks for the transfers of one account, or for its balances after each of them.
 
     time_from, time_to: nanoseconds since the epoch, inclusive.
-    limit: items per page, 1 to QUERY_LIMIT_MAX.
+    limit: items per page, 1 to 8,190.
     """
 
     account_id: str
