@@ -42,6 +42,7 @@ FLOORS = {
     "sim": 7,
     "raftpay": 7,
     "raftpay_cli": 8,
+    "pytest_plugin": 8,
 }
 # Rooms of one floor do not import each other, with these doors as the exceptions.
 SIDE_DOORS = {
@@ -56,6 +57,7 @@ BLIND_ROOMS = {"raft", "storage", "wire"}
 OWNED_LIBRARIES = {
     "pysyncobj": {"raft"},
     "click": {"raftpay_cli"},
+    "pytest": {"pytest_plugin"},
     "rich": {"raftpay_cli"},
     "cryptography": {"ops", "recovery"},
     "pyrage": {"recovery"},

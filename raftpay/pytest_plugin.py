@@ -1,0 +1,55 @@
+"""pytest fixtures that give an application's tests a real local cluster. pytest finds them by an entry point.
+
+Every run of pytest loads this module, so the rest of raftpay is imported only when a test asks for a fixture.
+"""
+
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+if TYPE_CHECKING:
+    from raftpay.client import Client
+    from raftpay.ops.local import LocalCluster
+
+
+@pytest.fixture(scope="session")
+def raftpay_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
+    """A cluster of three processes that all tests share, with `addresses`. Give each test its own account ids."""
+    yield from _run_cluster(tmp_path_factory.mktemp("raftpay"))
+
+
+@pytest.fixture
+def raftpay_fresh_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
+    """A cluster with an empty ledger for this test alone, which may `kill`, `pause` and `start_node` its nodes."""
+    yield from _run_cluster(tmp_path_factory.mktemp("raftpay"))
+
+
+@pytest.fixture
+def raftpay_client(raftpay_cluster: "LocalCluster") -> Iterator["Client"]:
+    """A Client of `raftpay_cluster`, closed after the test."""
+    from raftpay.client import Client  # noqa: PLC0415  see the top of the file
+
+    with Client(raftpay_cluster.addresses) as client:
+        yield client
+
+
+def _run_cluster(folder: Path) -> Iterator["LocalCluster"]:
+    # Not a skip: a test suite would stay green without having run.
+    if find_spec("pysyncobj") is None:
+        pytest.fail(
+            "this fixture runs raftpay nodes, but only the client is installed. Install raftpay with the server extra: "
+            "pip install '.[server]' in its source folder",
+            pytrace=False,
+        )
+    from raftpay.ops.local import LocalCluster  # noqa: PLC0415  see the top of the file
+
+    cluster = LocalCluster(folder)
+    try:
+        cluster.start()
+        cluster.wait_ready()
+        yield cluster
+    finally:
+        cluster.kill_all()
