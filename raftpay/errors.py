@@ -24,9 +24,9 @@ RaftpayError
 │   ├── ClockError           the members' clocks allow no time for a command
 │   └── EngineStoppedError   the engine met a fatal error
 └── ClientError              what a caller of the client library sees
-    ├── NotCommitted         it did not happen: safe to send again
+    ├── NotCommitted         no attempt of this client took effect: safe to send again
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
-    └── Rejected             it did not happen and never will as sent
+    └── Rejected             the same, but sending it again will not help
         └── BooksRestored    the ledger was restored since this client began: payments may be missing
 """
 
@@ -146,13 +146,13 @@ class EngineStoppedError(RaftError):
 
 
 class ClientError(RaftpayError):
-    """What a caller of the client library sees. Each subclass answers first: did it happen?
+    """Base of the errors that a client's calls raise. The subclass says whether the request took effect.
 
-    The answer covers the transfer (or account), not only the failed call: it includes every attempt that this client
-    has made with the same id. It cannot cover other clients or earlier runs of the program; announce those with
-    `sent_before=True`. An answer from the ledger stays true, whatever a later call says.
+    That covers every attempt that this client has made with the same ids, not only the failed call. It cannot cover
+    other clients or earlier runs of the program: pass `sent_before=True` if there may have been any. An Outcome stays
+    true, whatever a later call raises.
 
-    args: what went wrong, then what it means for the caller.
+    args: what went wrong, then what to do.
     """
 
     def __str__(self) -> str:
@@ -160,7 +160,10 @@ class ClientError(RaftpayError):
 
 
 class NotCommitted(ClientError):
-    """It did not happen, and will not by itself. The same request may be sent again."""
+    """No attempt of this client took effect, and none will. It is safe to send the request again, with the same ids.
+
+    Another process may still have sent those ids, so this is no reason to pay with new ones.
+    """
 
 
 class OutcomeUnknown(ClientError):
@@ -172,12 +175,12 @@ class OutcomeUnknown(ClientError):
 
 
 class Rejected(ClientError):
-    """It did not happen, and never will as sent: the request itself is wrong. The message names the field."""
+    """No attempt of this client took effect, and sending it again will not help. The message says what to correct."""
 
 
 class BooksRestored(Rejected):
-    """It did not happen. The ledger was restored from a backup since this client began, and may lack payments that it
-    was told of: a payment sent again would be made again. Find out what is missing, then go on with a new client.
+    """The ledger was restored from a backup since this client first used it, so this client may no longer write.
 
-    As the `__cause__` of OutcomeUnknown: this client will get no outcome, however often it sends the request.
+    Acknowledged payments may be missing, and sending one again would make it again. Find out what is missing, then
+    continue with a new client. As the `__cause__` of OutcomeUnknown, it means that retrying will bring no outcome.
     """

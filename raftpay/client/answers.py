@@ -20,9 +20,10 @@ OutcomeKind = TypeVar("OutcomeKind", bound=Result, covariant=True)
 
 
 class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
-    """What became of one event.
+    """The result of one event. It is true if the event is in effect, and false if the ledger refused it.
 
-    result: its number, name, class, and a sentence that tells what to do.
+    result: an enum member with `wire_name`, `result_class` and a `sentence` that says what to do. Compare it or use
+        `is_ok`: it is an integer, and CREATED is 0.
     timestamp: the event's time in nanoseconds since the epoch; for `exists`, the time of this retry.
     """
 
@@ -32,6 +33,9 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
     @property
     def is_ok(self) -> bool:
         """Whether the event is in effect, through this request or an earlier one with the same id."""
+        return self.result.is_ok
+
+    def __bool__(self) -> bool:
         return self.result.is_ok
 
 
@@ -56,7 +60,7 @@ ACCESS_RESULTS: Final = ResultTable(AccessResult)
 
 
 class Outcomes(Sequence[Outcome[ResultKind]]):
-    """One Outcome per event sent, in order. Takes a byte per event; each Outcome is created on access.
+    """A sequence of one Outcome per event sent, in order. It is false if any event was refused, or if it is empty.
 
     are_ok: whether every event is in effect.
     numbers: the result numbers, a byte each, to count them or pass them on.
@@ -76,9 +80,12 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         self.are_ok: Final = not self.numbers.lstrip(table.ok)
 
     def refused(self) -> Iterator[tuple[int, Outcome[ResultKind]]]:
-        """The events that are not in effect: position in the request, and why."""
+        """Yield the position and the Outcome of each refused event."""
         if not self.are_ok:
             yield from ((index, outcome) for index, outcome in enumerate(self) if not outcome.is_ok)
+
+    def __bool__(self) -> bool:
+        return self.are_ok and bool(self.numbers)
 
     def __len__(self) -> int:
         return len(self.numbers)

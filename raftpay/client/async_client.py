@@ -5,9 +5,12 @@ in sync_client.py runs this one on its own loop.
 """
 
 import asyncio
+import contextlib
 import hashlib
+import os
 import random
-from collections.abc import Callable, Sequence
+import weakref
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -32,7 +35,9 @@ from raftpay.client.doubts import Doubts
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.client.inquiry import Inquiry
 from raftpay.client.lanes import Lane
+from raftpay.client.ledgers import KnownLedger
 from raftpay.client.neighbours import Neighbours
+from raftpay.client.paging import async_items_of
 from raftpay.client.routing import Effort, Router
 from raftpay.errors import ConfigError, ProtocolError, Rejected
 from raftpay.ledger import (
@@ -80,19 +85,21 @@ from raftpay.operations import (
     TrialBalance,
 )
 from raftpay.wire.rpc import decode_value
-from raftpay.wire.tls import Call, call_any_node
+from raftpay.wire.tls import call_any_node
 
 DEADLINE_S: Final = 10.0
 SILENCE_S_MAX: Final = 3.0
 # A follower takes about as long to notice that its leader is gone.
 SUSPICION_S: Final = 0.4
 QUESTIONS_IN_FLIGHT_MAX: Final = 64
+CLOSED: Final = "this client is closed: make a new one"
 
 
 class Aim(TypedDict, total=False):
     """Options of every query.
 
-    address: the only node to ask, once. deadline_s: for this call.
+    address: ask only this node, and only once.
+    deadline_s: the deadline of this call, instead of the client's.
     """
 
     address: str | None
@@ -100,37 +107,37 @@ class Aim(TypedDict, total=False):
 
 
 class How(Aim, total=False):
-    """Options of queries about the books.
+    """Options of queries about the ledger, besides `address` and `deadline_s`.
 
-    read: "linearizable" (the default) sees everything that was answered before the call. A number of seconds: the
-        answer may lack what was answered within so long before the call, so that a near node can usually give it
-        without asking the leader. "local" returns what one node knows, however old.
+    read: "linearizable" (the default) sees every write that was acknowledged before the call. A number of seconds
+        allows an answer that is at most so old, which a nearby node can usually give without asking the leader.
+        "local" returns what one node knows, however old.
     """
 
     read: Read
 
 
 class _Session:
-    """A client's state on its event loop: connections, and a lane for each kind of event."""
+    """A client's state on one event loop in one process: connections, and a lane for each kind of event.
 
-    # Any: differs between the kinds of events.
-    def __init__(
-        self,
-        router: Router,
-        creations: Sequence[Creation[Any, Any]],
-        silence_s_max: float,
-        secure: Callable[[], Call] | None,
-        zone: str,
-    ) -> None:
+    The loop keeps it alive, so it must not refer to the client, or a dropped client would never be collected.
+    """
+
+    def __init__(self, client: "AsyncClient") -> None:
         self.loop: Final = asyncio.get_running_loop()
-        patience = Patience(silence_s_max, SUSPICION_S, on_silence=lambda silent: self.inquiry.begin(silent))
-        self.connections: Final = Connections(patience, secure)
+        self.process: Final = os.getpid()
+        router = client._router
+        patience = Patience(client._silence_s_max, SUSPICION_S, on_silence=lambda silent: self.inquiry.begin(silent))
+        self.connections: Final = Connections(patience, client._secure, client._known, client._addresses)
         self.inquiry: Final = Inquiry(self.connections, router)
-        self.neighbours: Final = Neighbours(zone, self.connections, router)
+        self.neighbours: Final = Neighbours(client._zone, self.connections, router)
         self.lanes: Final = {
-            creation: Lane(creation.kind.operation, self.connections, router, creation.doubts) for creation in creations
+            creation.kind.name: Lane(creation.kind.operation, self.connections, router, creation.doubts)
+            for creation in (client.account_creation, client.transfer_creation)
         }
         self.questions: Final = asyncio.Semaphore(QUESTIONS_IN_FLIGHT_MAX)
+        self.finalizer: Final = weakref.finalize(client, self.close_soon)
+        self.finalizer.atexit = False
 
     async def close(self) -> None:
         for lane in self.lanes.values():
@@ -139,31 +146,45 @@ class _Session:
         await self.neighbours.close()
         await self.connections.close()
 
+    def close_soon(self) -> None:
+        """Close it from any thread, without waiting."""
+
+        def begin() -> None:
+            self._closing = self.loop.create_task(self.close())
+
+        if self.process != os.getpid():
+            _inherited.append(self)
+            return
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self.loop.call_soon_threadsafe(begin)
+
+
+# Sessions of a parent process. Freeing them would take the parent's sockets out of the epoll instance that both share.
+_inherited: Final[list[_Session]] = []
+
 
 class AsyncClient:
-    """Talks to a raftpay cluster from one event loop. Any number of its tasks may use it at once.
+    """An asyncio client of a raftpay cluster. It finds the leader, and retries where that is safe.
 
-    Concurrent calls of create_transfers (and of create_accounts) share requests, so many tasks with one transfer each
-    are nearly as cheap as one task with many.
+    Any number of tasks may share it, on one event loop at a time. Their concurrent transfers travel in shared requests,
+    so many tasks with one transfer each cost little more than one task with many. In a forked child, or once its loop
+    is closed, it connects again on the loop that calls it.
 
-    addresses: "host:port" of the nodes' client ports. One is enough to find the leader; list all, in case some are
-        down.
+    addresses: "host:port" of the nodes' client ports. List all nodes, and those of a standby to follow a switch.
     deadline_s: how long a call may take, retries included, unless the call sets its own deadline.
-    silence_s_max: if a node sends nothing for so long while a reply is due, the client turns to another one.
-    certificate: `client-NAME.crt` as created by `raftpay cert client NAME`, with its key and `nodes-ca.crt` beside it;
-        None for a cluster without TLS. It is read for each connection, so it may be replaced at any time. Raises
-        ConfigError here if it cannot be used.
-    token: as printed by `raftpay access add`, instead of a certificate of your own; `certificate` is then the path of
-        `nodes-ca.crt`. A file `NAME.token` containing a token, with `nodes-ca.crt` beside it, works as a certificate,
-        too.
-    zone: where this program runs, if the cluster file says in which zone each node stands. Queries that any node may
-        answer (`read`) then go to the nodes of this zone in turn, and to others only if those fail.
-    read: how queries read that do not say it themselves, see `How`.
+    silence_s_max: if a node sends nothing for this long while a reply is due, the client tries another one.
+    certificate: `client-NAME.crt` from `raftpay cert client NAME`, with its key and `nodes-ca.crt` beside it; None for
+        a cluster without TLS. It is read for each connection, so it may be replaced at any time. The constructor raises
+        ConfigError if it cannot be used.
+    token: from `raftpay access add`, instead of a client certificate; `certificate` is then the path of
+        `nodes-ca.crt`. Or pass a file `NAME.token` as the certificate, with `nodes-ca.crt` beside it.
+    zone: the zone in which this program runs. Queries that any node may answer (see `read`) go to the nodes of that
+        zone in turn, and to others only if those fail.
+    read: the default for queries: "linearizable", "local", or the age in seconds that an answer may have.
 
-    Calls raise only these: NotCommitted (it did not happen: send it again), OutcomeUnknown (it may have happened: send
-    the same again, under the same ids) and Rejected (the request is invalid; the message names the field). Each is true
-    of all calls of this client, not only of the one that raises it.
-    A refused event raises nothing: see its Outcome.
+    A refused event raises nothing: check its Outcome. Calls raise NotCommitted (no attempt of this client took effect),
+    OutcomeUnknown (it may have taken effect: send it again with the same ids) or Rejected (the request is invalid).
+    These cover all attempts of this client with the same ids, but not those of other clients: see `sent_before`.
     """
 
     def __init__(
@@ -179,7 +200,9 @@ class AsyncClient:
     ) -> None:
         self._zone = zone
         self._read = read
-        self._router = Router(check_addresses(addresses), random.Random())
+        self._addresses: Final = check_addresses(addresses)
+        self._router = Router(self._addresses, random.Random())
+        self._known: Final = KnownLedger()
         self._deadline_s = check_deadline(deadline_s)
         self._silence_s_max = check_deadline(silence_s_max)
         if token and certificate is None:
@@ -208,15 +231,14 @@ class AsyncClient:
     async def close(self) -> None:
         """Close the connections. Calls in progress raise NotCommitted or OutcomeUnknown, whichever is true."""
         self._is_closed = True
-        if self._session is not None:
-            await self._session.close()
+        await self._disconnect()
 
     async def create_accounts(
         self, accounts: Sequence[Account], *, deadline_s: float | None = None, sent_before: bool = False
     ) -> Outcomes[CreateAccountResult]:
         """Open accounts. Returns one Outcome for each, in order; sending the same again gives `exists`.
 
-        More than BATCH_EVENTS_MAX are sent in several requests, which keep their order.
+        More than 8,190 are sent in several requests, which keep their order.
         sent_before: as for create_transfers.
         """
         return await self.account_creation.create(accounts, self._deadline(deadline_s), sent_before=sent_before)
@@ -226,12 +248,11 @@ class AsyncClient:
     ) -> Outcomes[CreateTransferResult]:
         """Move money. Returns one Outcome for each transfer, in order; sending the same again gives `exists`.
 
-        More than BATCH_EVENTS_MAX are sent in several requests, which keep their order: each transfer can build on
-        those before it. If any are LINKED or IMPORTED, they are Rejected instead, because these flags apply within one
-        request.
+        More than 8,190 are sent in several requests, which keep their order: each transfer can build on those before
+        it. If any are LINKED or IMPORTED, such a list is Rejected, because these flags apply within one request.
 
-        sent_before: another client, or an earlier run of the program, may have sent some of these ids. Errors then
-            never claim that the transfers did not happen: OutcomeUnknown replaces NotCommitted and Rejected.
+        sent_before: pass True if another process or an earlier run may have sent some of these ids, as when a task
+            is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected.
         """
         return await self.transfer_creation.create(transfers, self._deadline(deadline_s), sent_before=sent_before)
 
@@ -274,11 +295,11 @@ class AsyncClient:
         return await self._ask(Operations.lookup_transfers, Lookup(listed(ids, "ids", str)), **how)
 
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
-        """Return a page of one account's transfers. For the next page, set the query's cursor to this page's."""
+        """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
         return await self._ask(Operations.account_transfers, OfAccount(query), **how)
 
     async def account_balances(self, query: AccountQuery, **how: Unpack[How]) -> Page[BalanceRecord]:
-        """Return a page of the balances that one account had after each of its transfers."""
+        """Return one page of an account's balances after each transfer. `iter_account_balances` returns them all."""
         return await self._ask(Operations.account_balances, OfAccount(query), **how)
 
     async def balance_at(self, account_id: str, time: int, **how: Unpack[How]) -> BalanceRecord | None:
@@ -286,12 +307,31 @@ class AsyncClient:
         return await self._ask(Operations.balance_at, BalanceAt(account_id, time), **how)
 
     async def query_transfers(self, query: TransferQuery, **how: Unpack[How]) -> Page[TransferRecord]:
-        """Return a page of the transfers that match every field set in the query."""
+        """Return one page of the transfers that match the query.
+
+        A page can be empty although later pages have matches: follow its cursor, or use `iter_transfers`.
+        """
         return await self._ask(Operations.query_transfers, OfTransfers(query), **how)
 
     async def list_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Page[AccountRecord]:
-        """Return a page of the accounts, in order of creation."""
+        """Return one page of the accounts, in order of creation. `iter_accounts` returns them all."""
         return await self._ask(Operations.list_accounts, OfAccounts(query), **how)
+
+    def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
+        """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""
+        return async_items_of(self.account_transfers, query, how)
+
+    def iter_account_balances(self, query: AccountQuery, **how: Unpack[How]) -> AsyncIterator[BalanceRecord]:
+        """Yield the balances of one account after each matching transfer, page by page."""
+        return async_items_of(self.account_balances, query, how)
+
+    def iter_transfers(self, query: TransferQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
+        """Yield all transfers that match the query, page by page. Use this to search, as a page can be empty."""
+        return async_items_of(self.query_transfers, query, how)
+
+    def iter_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> AsyncIterator[AccountRecord]:
+        """Yield all accounts that match the query, in order of creation, page by page."""
+        return async_items_of(self.list_accounts, query, how)
 
     async def trial_balance(self, **how: Unpack[How]) -> TrialBalance:
         """Return the totals over all accounts, a line per currency. Debits and credits must be equal."""
@@ -330,13 +370,13 @@ class AsyncClient:
         return await self._ask(Operations.opening, Request(), deadline_s=deadline_s)
 
     async def open_books(self, *, deadline_s: float | None = None) -> None:
-        """Open restored books: from then on they take writes, and holds that have fallen due expire."""
+        """Open a restored ledger: from then on it takes writes, and pending transfers that are overdue expire."""
         await self._ask(Operations.open_books, Request(), deadline_s=deadline_s)
 
     async def take_over(self, *, accepts_loss: bool = False, deadline_s: float | None = None) -> None:
-        """Let a standby replace the cluster that it follows, whose books are closed for good. Afterwards it is open.
+        """Let a standby replace the cluster that it follows, which becomes read-only for good.
 
-        accepts_loss: go on without what the other cluster has not backed up, because it is gone or cut off.
+        accepts_loss: continue without what the other cluster has not backed up, because it is gone or cut off.
         """
         await self._ask(Operations.take_over, TakeOver(accepts_loss), deadline_s=deadline_s)
 
@@ -347,11 +387,12 @@ class AsyncClient:
     async def add_access(
         self, name: str, role: Role, *, accounts: str = ALL_ACCOUNTS, token: str = "", deadline_s: float | None = None
     ) -> str:
-        """Give a role to a person or program, and return the token by which it is known. Nobody else keeps the token.
+        """Grant a role to a person or program, and return its token. The cluster stores only the token's hash.
 
-        accounts: limits the role to accounts whose ids begin with this. Leave it out for all accounts: an empty text is
-        refused. token: from `new_token`, if you want to store it before it is valid.
-        Rejected if the name has or had access. After OutcomeUnknown remove it, and choose another name.
+        accounts: limits the role to accounts whose ids begin with this. Leave it out for all accounts: "" is refused.
+        token: one from `raftpay.client.ids.new_token`, if you want to store it before it becomes valid.
+
+        Raises Rejected if the name has or had access. After OutcomeUnknown, remove the name and choose another.
         """
         if accounts is ALL_ACCOUNTS:
             accounts = ""
@@ -367,22 +408,41 @@ class AsyncClient:
         return token
 
     async def remove_access(self, name: str, *, deadline_s: float | None = None) -> None:
-        """Take access back for ever, by token and by certificate. Open connections lose it at once."""
+        """Revoke a name's access for good, by token and by certificate. Open connections lose it at once."""
         await self._ask(Operations.remove_access, OldAccess(name), deadline_s=deadline_s)
 
     def _open_session(self) -> _Session:
         session = self._session
         if self._is_closed:
-            raise Rejected("this client is closed: make a new one")
-        if session is None:
-            creations = (self.account_creation, self.transfer_creation)
-            session = self._session = _Session(self._router, creations, self._silence_s_max, self._secure, self._zone)
-        elif session.loop is not asyncio.get_running_loop():
-            raise Rejected("this client belongs to another event loop: make one for each loop, or use raftpay.Client")
-        return session
+            raise Rejected(CLOSED)
+        if session is not None:
+            is_inherited = session.process != os.getpid()
+            if not is_inherited and session.loop is asyncio.get_running_loop():
+                return session
+            if not is_inherited and not session.loop.is_closed():
+                raise Rejected(
+                    "this client is in use on another event loop: make one for each loop, or use raftpay.Client"
+                )
+            for lane in session.lanes.values():
+                lane.doubt_all()
+            session.finalizer()
+            self._router = self._router.afresh()
+        self._session = _Session(self)
+        return self._session
 
-    def _open_lane(self, creation: Creation[Any, Any]) -> Lane:  # Any: as in _Session
-        return self._open_session().lanes[creation]
+    async def _disconnect(self) -> None:
+        """Close the connections. Unless the client is closed, its next call opens new ones."""
+        session, self._session = self._session, None
+        if session is None:
+            return
+        if session.process == os.getpid() and session.loop is asyncio.get_running_loop():
+            session.finalizer.detach()
+            await session.close()
+        else:
+            session.finalizer()
+
+    def _open_lane(self, creation: Creation[Any, Any]) -> Lane:  # Any: differs between the kinds of events
+        return self._open_session().lanes[creation.kind.name]
 
     def _deadline(self, deadline_s: float | None) -> float:
         return self._deadline_s if deadline_s is None else deadline_s
@@ -407,7 +467,12 @@ class AsyncClient:
         if not wants_leader and address is None:
             session.neighbours.look()
         effort = Effort(
-            operation.name, operation.kind, self._router, wants_leader=wants_leader, aimed=check_address(address)
+            operation.name,
+            operation.kind,
+            self._router,
+            wants_leader=wants_leader,
+            aimed=check_address(address),
+            wants_current=operation.is_about_books and read != "local",
         )
         # Identifies an action, which carries no id: equal actions have equal parameters.
         act = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is Kind.ACT else []

@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable
 
 from raftpay.client.connection import Connection, Connections, Ending, OnEnding, TokenRefusedError
+from raftpay.client.ledgers import COPY
 from raftpay.client.routing import Decision, Effort, GiveUp, Retry, Router
 from raftpay.wire.rpc import Params, RpcError, RpcResponse
 
@@ -94,10 +95,19 @@ async def _attempt(connections: Connections, effort: Effort, make_params: MakePa
         return GiveUp(effort.closed())
     try:
         connection = await connections.connect(effort.address)
+        is_copy = not effort.is_aimed and connections.known.is_foreign_copy(connection.epoch)
+        if is_copy and not await connections.try_adopt_copy(connection):
+            return effort.pass_over(COPY)
+        if effort.wants_current and connection.is_greeting_old and connections.known.lineage is not None:
+            connection.greet_again(connections.known)
         sent = connection.ask(effort.method, make_params())
     except TokenRefusedError as error:
         return effort.refused(RpcError("forbidden", str(error)))
     except OSError as error:
         return effort.unreachable(str(error) or type(error).__name__)
     effort.sent()
-    return judge(effort, await sent)
+    ending = await sent
+    is_answered = isinstance(ending, RpcResponse) and ending.error is None
+    if effort.wants_current and is_answered and (why := await connections.why_outdated(connection)):
+        return effort.pass_over(why)
+    return judge(effort, ending)

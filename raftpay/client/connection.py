@@ -6,12 +6,14 @@ is reported before that, because other nodes may know what it means (inquiry.py)
 """
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, cast
 
+from raftpay.client.ledgers import KnownLedger
 from raftpay.errors import ConfigError, ProtocolError
-from raftpay.operations import Asked, EpochInfo, Greeting, Operation, Operations, Reply, Token
+from raftpay.operations import Asked, EpochInfo, Greeting, Operation, Operations, Reply, Request, Token
 from raftpay.wire.rpc import MESSAGE_ID_MAX, Params, RpcDecoder, RpcRequest, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import dial
 from raftpay.wire.tls import Call
@@ -20,6 +22,8 @@ CONNECT_TIMEOUT_S: Final = 1.0
 # Of a response: a page of thousands of records is longer than any request may be.
 ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 UNANSWERED_MAX: Final = 1024
+# How long queries rely on a node's greeting. A switch to a standby takes longer.
+GREETING_S: Final = 0.1
 
 # How a sent request ended: its response, or the loss of the connection. Called exactly once.
 Ending = RpcResponse | ConnectionError
@@ -63,6 +67,9 @@ class Connection(asyncio.Protocol):
         # What the node said about the connection itself (message id 0) before closing it.
         self._farewell = ""
         self.is_open = False
+        # The node's latest greeting, and when one was last asked for.
+        self.epoch = EpochInfo(is_open=False)
+        self._greeted_at = 0.0
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
     def request(self, method: str, params: Params, on_ending: OnEnding) -> int:
@@ -109,7 +116,27 @@ class Connection(asyncio.Protocol):
 
     async def greet(self, lineage: int | None) -> EpochInfo:
         """Say which lineage of books the client knows, and learn about the node's. Raises like `_begin`."""
-        return await self._begin(Operations.greet, Greeting(lineage))
+        self._greeted_at = self._loop.time()
+        self.epoch = await self._begin(Operations.greet, Greeting(lineage))
+        return self.epoch
+
+    @property
+    def is_greeting_old(self) -> bool:
+        return self._loop.time() - self._greeted_at >= GREETING_S
+
+    def greet_again(self, known: KnownLedger) -> None:
+        """Greet without waiting: `epoch` is renewed before any later request has its response.
+
+        Raises ConnectionError if nothing was sent.
+        """
+
+        def on_ending(ending: Ending) -> None:
+            if isinstance(ending, RpcResponse) and ending.error is None:
+                self.epoch = decode_value(Operations.greet.reply_decoder, ending.result)
+                known.meet(self.epoch)
+
+        self._greeted_at = self._loop.time()
+        self.request(Operations.greet.name, Greeting(known.lineage), on_ending)
 
     async def _begin(self, operation: Operation[Asked, Reply], asked: Asked) -> Reply:
         """Ask for something without which the connection is of no use.
@@ -196,32 +223,33 @@ class Connection(asyncio.Protocol):
 class Connections:
     """One connection per address, opened on first use and again after a loss."""
 
-    def __init__(self, patience: Patience, secure: Callable[[], Call] | None) -> None:
-        """secure: returns how to secure the next connection; None without TLS."""
-        self._patience, self._secure = patience, secure
+    def __init__(
+        self, patience: Patience, secure: Callable[[], Call] | None, known: KnownLedger, given: Sequence[str]
+    ) -> None:
+        """secure: returns how to secure the next connection; None without TLS. given: the caller's addresses."""
+        self._patience, self._secure, self._given = patience, secure, given
+        self._loop = asyncio.get_running_loop()
         self._open: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
-        # Of the first open books. Each node refuses writes if payments may have been lost since. Closed books take no
-        # payments, so this client can know of none. Once they are opened, a node may not have noticed yet. As long as
-        # this is None, there is a greeting before each request.
-        self._lineage: int | None = None
+        # Addresses whose latest dial failed, and when.
+        self._failed_at: dict[str, float] = {}
+        # As long as it has no lineage, there is a greeting before each request.
+        self.known: Final = known
         self.is_closed = False
 
     def ready(self, address: str) -> Connection | None:
         """The connection to this address if it can be used at once."""
         connection = self._open.get(address)
-        return connection if connection is not None and connection.is_open and self._lineage is not None else None
+        if connection is None or not connection.is_open or self.known.lineage is None:
+            return None
+        return None if self.known.is_foreign_copy(connection.epoch) else connection
 
     async def connect(self, address: str) -> Connection:
         """Return an open connection to this address. Raises OSError if none can be opened."""
         connection = self.ready(address)
         if connection is not None:
             return connection
-        task = self._opening.get(address)
-        if task is None:
-            task = asyncio.create_task(self._dial(address))
-            self._opening[address] = task
-            task.add_done_callback(lambda _: self._opening.pop(address, None))
+        task = self._begin_dial(address)
         # Many efforts wait for the same dial; a cancelled one must not cancel it for the others.
         await asyncio.wait({task})
         if task.cancelled():
@@ -231,6 +259,73 @@ class Connections:
             # Its own exception for each effort, because a traceback belongs to one task.
             raise type(dialled)(*dialled.args)
         return dialled
+
+    async def try_adopt_copy(self, connection: Connection) -> bool:
+        """Accept the copy that this node serves if all given addresses belong to it. Raises OSError."""
+        copy = connection.epoch.lineage
+        if self.known.lineage is None:
+            greetings = await self._survey(connection)
+            unsure = {address for address in self._given if address not in greetings or not greetings[address].is_copy}
+            unsure -= await self._members(connection) if unsure else set()
+            is_alone = not unsure and all(one.lineage == copy for one in greetings.values() if one.is_copy)
+            if is_alone and self.known.lineage is None:
+                self.known.copy = copy
+        if self.known.is_foreign_copy(connection.epoch):
+            return False
+        # Learns the lineage.
+        await self.connect(connection.address)
+        return True
+
+    async def why_outdated(self, connection: Connection) -> str:
+        """Why this node's answer to a query must not be used, since another cluster has newer data; "" if it may."""
+        epoch = connection.epoch
+        if self.known.is_current(epoch):
+            return ""
+        return self.known.why_outdated(epoch, ()) or self.known.why_outdated(
+            epoch, (await self._survey(connection)).values()
+        )
+
+    async def _survey(self, asking: Connection) -> dict[str, EpochInfo]:
+        """Recent greetings by address. Addresses that failed before are dialled again, but not waited for."""
+        awaited = []
+        for address in self._given:
+            connection = self._open.get(address)
+            if self.is_closed or connection is asking:
+                continue
+            if address in self._failed_at:
+                if self._loop.time() - self._failed_at[address] >= GREETING_S:
+                    self._begin_dial(address)
+            elif address in self._opening or connection is None or not connection.is_open or connection.is_greeting_old:
+                awaited.append(self._begin_dial(address))
+        if awaited:
+            await asyncio.wait(awaited)
+        return {address: connection.epoch for address, connection in self._open.items() if connection.is_open}
+
+    async def _members(self, connection: Connection) -> set[str]:
+        """The client addresses of this node's cluster, which vouch for nodes that are down."""
+        ending = await connection.ask(Operations.members.name, Request())
+        if isinstance(ending, RpcResponse) and ending.error is None:
+            with contextlib.suppress(ProtocolError):
+                listed = decode_value(Operations.members.reply_decoder, ending.result)
+                addresses = {member.client for member in listed.members}
+                # Otherwise they may be the original's, taken from its cluster file.
+                if connection.address in addresses:
+                    return addresses
+        return set()
+
+    def _begin_dial(self, address: str) -> asyncio.Task[Connection | OSError]:
+        task = self._opening.get(address)
+        if task is None:
+            task = self._opening[address] = asyncio.create_task(self._dial(address))
+            task.add_done_callback(lambda done: self._end_dial(address, done))
+        return task
+
+    def _end_dial(self, address: str, task: asyncio.Task[Connection | OSError]) -> None:
+        del self._opening[address]
+        if not task.cancelled() and isinstance(task.result(), OSError):
+            self._failed_at[address] = self._loop.time()
+        else:
+            self._failed_at.pop(address, None)
 
     async def _dial(self, address: str) -> Connection | OSError:
         try:
@@ -252,17 +347,18 @@ class Connections:
         return connection
 
     async def _greet(self, connection: Connection) -> None:
-        """Every node has to know which books this client knows: also a standby that it met first, and may take over."""
-        told = self._lineage
-        books = await connection.greet(told)
-        if self._lineage is None and books.is_open:
-            self._lineage = books.lineage
+        """Every node has to know the client's lineage: also a standby that it met first, and that may take over."""
+        told = self.known.lineage
+        epoch = await connection.greet(told)
+        before = self.known.lineage
+        self.known.meet(epoch)
+        if before != self.known.lineage:
             for other in self._open.values():
                 if other is not connection:
-                    other.tell(Operations.greet, Greeting(self._lineage))
-        elif told != self._lineage:
+                    other.tell(Operations.greet, Greeting(self.known.lineage))
+        elif told != before:
             # Learned meanwhile from another node.
-            await connection.greet(self._lineage)
+            await connection.greet(before)
 
     async def close(self) -> None:
         """Close all connections, and wait until their sockets are closed."""

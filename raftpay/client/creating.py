@@ -1,8 +1,8 @@
 """Creates accounts and transfers: one call over all its requests, and what may be said when it fails.
 
-An error that says "it did not happen" must be true of the event, not only of the call: it is raised only if no attempt
-of this client with the same id may have happened. The lane knows what became of one request, doubts.py what earlier
-calls left open.
+NotCommitted and Rejected must be true of the event, not only of the call: they are raised only if no attempt of this
+client with the same id may have happened. The lane knows what became of one request, doubts.py what earlier calls left
+open.
 """
 
 import asyncio
@@ -71,11 +71,11 @@ class Creation(Generic[Event, ResultKind]):
         is_under_way = self._lane is not None and self._lane.is_under_way(ids)
         if not (sent_before or is_under_way or self.doubts.has_any(ids)):
             return
-        advice = "correct it and send it" if isinstance(error, Rejected) else "send the same again,"
-        advice = error.args[1] if isinstance(error, BooksRestored) else f"{advice} under the same ids"
+        advice = "Correct it and send it" if isinstance(error, Rejected) else "Send it again"
+        advice = error.args[1] if isinstance(error, BooksRestored) else f"{advice}, with the same ids"
         raise OutcomeUnknown(
             error.args[0],
-            f"This call did nothing, but an earlier attempt may have happened, or may still: {advice}",
+            f"This call had no effect, but an earlier attempt may have happened, or may still. {advice}",
         ) from error
 
     async def _send_in_parts(self, lane: Lane, batches: list[EventBatch], deadline_s: float) -> list[Answer]:
@@ -99,7 +99,7 @@ class Creation(Generic[Event, ResultKind]):
             done = sum(len(numbers) for _, numbers in answers)
             raise OutcomeUnknown(
                 f"the first {done} events have their results, the {batch.count} after them do not: {error.args[0]}",
-                "Send the same list again, under the same ids: what took effect gives `exists`",
+                "Send the same list again, with the same ids: what took effect gives `exists`",
             ) from error
         finally:
             if ahead is not None:
@@ -116,7 +116,7 @@ def check_known(table: ResultTable[ResultKind], numbers: bytes) -> None:
     if unknown := table.unknown_in(numbers):
         raise OutcomeUnknown(
             f"the node answered with result {unknown[0]}, which this release of the client does not know",
-            "Upgrade the client, then send the same again, under the same ids",
+            "Upgrade the client, then send the same again, with the same ids",
         )
 
 

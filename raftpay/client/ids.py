@@ -16,27 +16,27 @@ class IdSource:
     """Creates ids that are unique across processes and strictly increasing within this one. Thread-safe."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        # Reentrant, because a signal handler or a finalizer may interrupt the thread that holds it.
+        self._lock = threading.RLock()
         # Of the last id. The tail starts in its lower half, so that counting up does not overflow.
         self._milliseconds = 0
         self._tail = 0
-        # A fork copies the state above: the child starts a random tail of its own.
         self._process = os.getpid()
 
     def new(self) -> str:
+        if self._process != os.getpid():
+            # A fork copies the lock, perhaps held, and the tail: the child starts a random one of its own.
+            self._lock, self._tail = threading.RLock(), 1 << _TAIL_BITS
+            self._process = os.getpid()
         with self._lock:
-            milliseconds = time.time_ns() // 1_000_000
-            if milliseconds > self._milliseconds or self._process != os.getpid():
+            now = time.time_ns() // 1_000_000
+            milliseconds, tail = self._milliseconds, self._tail + 1 + int.from_bytes(os.urandom(4), "big")
+            if now > milliseconds or tail >> _TAIL_BITS:
                 # Ids keep increasing if the clock is set back.
-                self._milliseconds = max(milliseconds, self._milliseconds)
-                self._tail = int.from_bytes(os.urandom(10), "big") >> (80 - _TAIL_BITS + 1)
-                self._process = os.getpid()
-            else:
-                self._tail += 1 + int.from_bytes(os.urandom(4), "big")
-                if self._tail >> _TAIL_BITS:
-                    self._milliseconds += 1
-                    self._tail = int.from_bytes(os.urandom(10), "big") >> (80 - _TAIL_BITS + 1)
-            return _text(self._milliseconds, self._tail)
+                milliseconds = max(now, milliseconds + 1)
+                tail = int.from_bytes(os.urandom(10), "big") >> (80 - _TAIL_BITS + 1)
+            self._milliseconds, self._tail = milliseconds, tail
+            return _text(milliseconds, tail)
 
 
 def _text(milliseconds: int, tail: int) -> str:
@@ -53,7 +53,7 @@ def new_id() -> str:
     """Return a new id for a transfer or account, a UUIDv7 of 36 characters.
 
     Create it before the first attempt and store it with the order it belongs to: sending the same transfer again with
-    the same id can never move the money twice.
+    the same id can never move the money twice. Safe in threads, forked processes and signal handlers.
     """
     return _SOURCE.new()
 

@@ -44,7 +44,7 @@ class Inquiry:
             if named is None or named == silent.address:
                 continue
             leader = status if named == address else await self._status(named, silent)
-            if leader is not None and leader.is_ready and not self._router.is_chosen(silent.address):
+            if leader is not None and _replaces(leader, silent) and not self._router.is_chosen(silent.address):
                 self._router.name_leader(named, by=silent.address)
                 silent.abort(f"it is silent, and {leader.name} leads now")
                 return
@@ -65,3 +65,9 @@ class Inquiry:
             return decode_value(Operations.status.reply_decoder, ending.result)
         except ProtocolError:
             return None
+
+
+def _replaces(leader: NodeStatus, silent: Connection) -> bool:
+    """The leader of a standby or of a copy says nothing about the silent node."""
+    epoch, own = leader.epoch, silent.epoch
+    return leader.is_ready and epoch.is_copy == own.is_copy and (epoch.is_open or epoch.number == own.number)

@@ -21,7 +21,7 @@ from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch, join_events
 from raftpay.client.attempts import Sent, carry, try_send
 from raftpay.client.connection import Connection, Connections, Ending
 from raftpay.client.doubts import Doubts
-from raftpay.client.routing import Effort, Router
+from raftpay.client.routing import SEND_AGAIN, Effort, Router
 from raftpay.errors import ClientError, NotCommitted, ProtocolError, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.operations import Kind, Operation
@@ -160,9 +160,9 @@ class Lane:
         """Begin a call, which `finish` or `drop` must end. Raises NotCommitted if too many are waiting."""
         if self._waiting_events + batch.count > WAITING_EVENTS_MAX:
             raise NotCommitted(
-                f"{self._method}: {self._waiting_events} events are waiting in this client already, at most "
-                f"{WAITING_EVENTS_MAX} may",
-                "It did not happen: send it again when others are done",
+                f"{self._method}: {self._waiting_events} events are waiting in this client already, and the limit is "
+                f"{WAITING_EVENTS_MAX}",
+                f"{SEND_AGAIN}, when other calls have finished",
             )
         call = self._new_call(batch, deadline_s)
         if self._is_lone_caller and not self._in_flight and not self._queue:
@@ -218,14 +218,20 @@ class Lane:
 
     def is_under_way(self, ids: list[str]) -> bool:
         """Whether any of these ids is in a request, of any call, that may have happened."""
-        return any(shared.effort.may_have_happened and not shared.ids().isdisjoint(ids) for shared in self._in_flight)
+        in_flight = list(self._in_flight)  # The blocking client asks from its caller's thread.
+        return any(shared.effort.may_have_happened and not shared.ids().isdisjoint(ids) for shared in in_flight)
+
+    def doubt_all(self) -> None:
+        """The calls go on in another process, or on a loop that is gone: this client will not learn their results."""
+        for call in list(self._calls):
+            self._doubts.add(call.batch.ids())
 
     async def close(self) -> None:
         """Fail every waiting call, saying truthfully whether it may have happened."""
         self._set_timer(inf)
         tasks = [shared.task for shared in self._in_flight if shared.task is not None]
         for call in self._queue:
-            call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", "It did not happen"))
+            call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", SEND_AGAIN))
         for shared in list(self._in_flight):
             self._fail(shared, shared.effort.closed())
             self._abandon(shared)
@@ -355,7 +361,7 @@ class Lane:
             NotCommitted(
                 f"{self._method}: not sent within {call.deadline_s:g} s: {self._waiting_events} events wait behind "
                 f"{len(self._in_flight)} unanswered requests",
-                "It did not happen, and may be sent again",
+                SEND_AGAIN,
             )
         )
 

@@ -12,6 +12,7 @@ One Effort is one request over all its attempts; attempts.py carries out its dec
 """
 
 import random
+import re
 from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Final
@@ -27,7 +28,11 @@ from raftpay.wire.rpc import RpcError
 ADDRESSES_MAX: Final = 16
 # What an action changes, and so where its caller can see whether it happened.
 _CHANGED: Final = {"operate": "the account", "add_member": "the members", "remove_member": "the members"}
-GO_ON: Final = "Find out which payments are missing, then go on with a new client"
+GO_ON: Final = "Find out which payments are missing, then continue with a new client"
+# Another process may have sent the same ids: a client speaks only of its own attempts.
+SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send it again, with the same ids"
+# A node speaks only of the attempt that it refused.
+_NOTHING_WRITTEN: Final = re.compile(r"([Nn])othing was (written|changed)")
 # A new leader is elected within some 300 ms: the search must not add much to that.
 SEARCH_PAUSE_S: Final = 0.01
 SEARCH_PAUSE_S_MAX: Final = 0.1
@@ -98,6 +103,10 @@ class Router:
         self.on_found: dict[Callable[[], None], None] = {}
         # Efforts in progress that are for one node only, with its address.
         self.aimed: dict[Effort, str] = {}
+
+    def afresh(self) -> "Router":
+        """One with the same addresses and no efforts, for another loop or process."""
+        return Router(self._addresses, random.Random())
 
     def first_seeker(self, effort: "Effort") -> "Effort":
         """Count the effort among those looking for the leader, and return the first of them."""
@@ -172,11 +181,21 @@ class Effort:
     """One request over all its attempts: where it goes next, and whether it may have happened.
 
     aimed: the only address to ask; such a request is sent once, and that node's reply is final.
+    wants_current: a query that no outdated ledger may answer (ledgers.py).
     """
 
     def __init__(
-        self, method: str, kind: Kind, router: Router, *, wants_leader: bool, aimed: str | None = None
+        self,
+        method: str,
+        kind: Kind,
+        router: Router,
+        *,
+        wants_leader: bool,
+        aimed: str | None = None,
+        wants_current: bool = False,
     ) -> None:
+        self.is_aimed: Final = aimed is not None
+        self.wants_current: Final = wants_current and aimed is None
         self.method: Final = method
         self._kind = kind
         self.router: Final = router
@@ -188,6 +207,8 @@ class Effort:
         self._is_open = False
         # An attempt succeeded, or ended without a response, or with one that leaves the outcome open.
         self._is_uncertain = False
+        # The latest reply said that its attempt had no effect.
+        self._was_refused = False
         # Asked since the last pause.
         self._tried: set[str] = set()
         self._attempts = 0
@@ -196,6 +217,7 @@ class Effort:
         self._is_between_rounds = False
         # The last problem, for the error that ends the effort.
         self._problem = ""
+        self._passed_over = ""
 
     @property
     def may_have_happened(self) -> bool:
@@ -212,7 +234,7 @@ class Effort:
             self.router.aimed[self] = self._aimed
 
     def sent(self) -> None:
-        self._is_open = True
+        self._is_open, self._was_refused = True, False
         self._attempts += 1
 
     def succeeded(self) -> None:
@@ -226,6 +248,12 @@ class Effort:
         self.router.failed(self.address)
         if self._aimed is not None:
             return self._give_up()
+        return self._elsewhere()
+
+    def pass_over(self, why: str) -> Decision:
+        """The node serves the wrong ledger (ledgers.py). Nothing was sent to it but a query."""
+        self._passed_over = f"{self.address} was skipped: {why}"
+        self.router.failed(self.address)
         return self._elsewhere()
 
     def lost(self, why: str) -> Decision:
@@ -243,17 +271,18 @@ class Effort:
         is_uncertain, then = _MEANINGS.get(error.code, _UNHEARD_OF)
         self._is_open = False
         self._is_uncertain = self._is_uncertain or is_uncertain
+        self._was_refused = not is_uncertain
+        message = _of_one_attempt(error.message)
         if error.code != "not_leader" or not self._problem:
             # What the leader says matters more than that others do not lead.
-            self._problem = f"{self.address}: {error.code}: {error.message}"
+            self._problem = f"{self.address}: {error.code}: {message}"
         if error.code == "not_leader":
             self.router.name_leader(error.leader, by=self.address)
         if then is _Then.NEVER:
-            told, is_restored = f"{self.method}: {error.code}: {error.message}", error.code == "restored"
+            told, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
             if self.may_have_happened:
-                return (
-                    GiveUp(OutcomeUnknown(told, f"It may have happened. {GO_ON}")) if is_restored else self._give_up()
-                )
+                unknown = OutcomeUnknown(told, f"An earlier attempt got no answer and may have happened. {GO_ON}")
+                return GiveUp(unknown) if is_restored else self._give_up()
             return GiveUp(BooksRestored(told, GO_ON) if is_restored else Rejected(told))
         if self._aimed is not None or (is_uncertain and self._kind is Kind.ACT):
             return self._give_up()
@@ -285,16 +314,19 @@ class Effort:
 
     def _give_up(self, reason: str = "") -> GiveUp:
         attempts = f"sent {self._attempts} time{'s' if self._attempts != 1 else ''}" if self._attempts else "never sent"
-        told = "; ".join(part for part in (reason, self._problem and f"last from {self._problem}") if part)
+        parts = (reason, self._problem and f"last from {self._problem}", self._passed_over)
+        told = "; ".join(part for part in parts if part)
         found = f"{self.method}: {told or 'stopped'} ({attempts})"
         if self._kind is Kind.QUESTION:
-            return GiveUp(NotCommitted(found, "It may be asked again"))
+            return GiveUp(NotCommitted(found, "A query changes nothing: it is safe to try again"))
         if not self.may_have_happened:
-            return GiveUp(NotCommitted(found, "It did not happen, and may be sent again"))
+            advice = SEND_AGAIN.removesuffix(", with the same ids") if self._kind is Kind.ACT else SEND_AGAIN
+            return GiveUp(NotCommitted(found, advice))
+        which = "But an earlier attempt" if self._was_refused else "It"
         if self._kind is Kind.ACT:
-            look = f"It may have happened, or may still: look at {_CHANGED[self.method]} before you send it again"
+            look = f"{which} may have happened, or may still: look at {_CHANGED[self.method]} before you send it again"
             return GiveUp(OutcomeUnknown(found, look))
-        return GiveUp(OutcomeUnknown(found, "It may have happened: send the same again, under the same ids"))
+        return GiveUp(OutcomeUnknown(found, f"{which} may have happened: send it again, with the same ids"))
 
     def _elsewhere(self) -> Retry:
         self._tried.add(self.address)
@@ -339,3 +371,8 @@ class Effort:
         address = self.router.choose(set(), wants_leader=self._wants_leader)
         assert address is not None, "a router knows at least one address"
         return address
+
+
+def _of_one_attempt(message: str) -> str:
+    """A node's message, reworded so that it is not read as a verdict on the payment."""
+    return _NOTHING_WRITTEN.sub(lambda said: f"{'That' if said[1] == 'N' else 'that'} attempt was refused", message)

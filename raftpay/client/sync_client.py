@@ -1,37 +1,37 @@
-"""The blocking client: the same methods as AsyncClient, for programs without an event loop. Thread-safe.
+"""The blocking client: the same methods as AsyncClient, for programs without an event loop.
 
-It runs an AsyncClient on its own loop, in one background thread that the first call starts. Calls from several threads
-share requests, as those from several tasks do. Nothing is decided here.
+It hands each call to an AsyncClient in a background thread (runner.py). Calls from several threads share requests, as
+those from several tasks do. Nothing is decided here.
 """
 
-import asyncio
-import atexit
-import contextlib
 import os
-import threading
-from collections.abc import Callable, Coroutine, Sequence
+import weakref
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from functools import update_wrapper
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, cast
 
 from raftpay.client.answers import Outcome, Outcomes, ResultKind
-from raftpay.client.arguments import Event
-from raftpay.client.async_client import DEADLINE_S, SILENCE_S_MAX, AsyncClient
+from raftpay.client.arguments import Event, check_deadline
+from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, How
 from raftpay.client.creating import Creation
-from raftpay.errors import OutcomeUnknown, Rejected
-from raftpay.ledger import Account, CreateAccountResult, CreateTransferResult, Transfer
+from raftpay.client.paging import items_of
+from raftpay.client.runner import Call, Runner
+from raftpay.errors import NotCommitted, Rejected
+from raftpay.ledger import (
+    Account,
+    AccountQuery,
+    AccountRecord,
+    AccountsQuery,
+    BalanceRecord,
+    CreateAccountResult,
+    CreateTransferResult,
+    Transfer,
+    TransferQuery,
+    TransferRecord,
+)
 from raftpay.operations import Read
-
-try:
-    import uvloop
-except ImportError:
-    new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
-else:
-    # Halves the cost of handing a call to the loop and back.
-    new_loop = uvloop.new_event_loop
-
-CLOSE_TIMEOUT_S: Final = 5.0
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -43,16 +43,19 @@ def _blocking(
     """The same method for callers that block."""
 
     def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
-        return client._run(lambda inner: method(inner, *args, **options))
+        deadline_s = cast(float | None, options.get("deadline_s"))
+        return client._run(lambda inner: method(inner, *args, **options), deadline_s)
 
     update_wrapper(call, method)
     return call
 
 
 class Client:
-    """Talks to a raftpay cluster, blocking. Any number of threads may use it at once; a forked child needs its own.
+    """A blocking client of a raftpay cluster. It has the arguments, methods and errors of AsyncClient.
 
-    addresses, deadline_s, silence_s_max, certificate, token, zone, read, and what each call raises: as for AsyncClient.
+    Make one for the whole program and share it between threads or greenlets. It keeps working in a forked child, which
+    opens its own connections, and under gevent or eventlet, where a call lets other greenlets run. The first call
+    starts a background thread. That ends with `close()`, when the client is garbage collected, or when Python exits.
     """
 
     def __init__(
@@ -75,12 +78,10 @@ class Client:
             zone=zone,
             read=read,
         )
-        # Guards the three fields below: a call is handed over before the loop starts to close, or not at all.
-        self._lock = threading.Lock()
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._thread: threading.Thread | None = None
+        # By process id: a fork copies no threads.
+        self._runners: Final[dict[int, Runner]] = {}
         self._is_closed = False
-        self._process: Final = os.getpid()
+        weakref.finalize(self, _close_own, self._runners).atexit = False
 
     def __enter__(self) -> Self:
         return self
@@ -91,20 +92,10 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Close the connections and end the thread. Calls in other threads raise NotCommitted or OutcomeUnknown."""
-        if os.getpid() != self._process:
-            # A fork copies no threads: loop and connections belong to the parent.
-            return
-        atexit.unregister(self.close)
-        with self._lock:
-            self._is_closed = True
-            loop, thread = self._loop, self._thread
-            self._loop = self._thread = None
-        if loop is None or thread is None:
-            return
-        asyncio.run_coroutine_threadsafe(_wind_up(self._client), loop).result()
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
+        """Close the connections and end the thread. Calls in progress raise NotCommitted or OutcomeUnknown."""
+        self._is_closed = True
+        if (runner := _close_own(self._runners)) is not None:
+            runner.join()
 
     def create_accounts(
         self, accounts: Sequence[Account], *, deadline_s: float | None = None, sent_before: bool = False
@@ -114,6 +105,7 @@ class Client:
             self._client.account_creation,
             accounts,
             lambda client: client.create_accounts(accounts, deadline_s=deadline_s, sent_before=sent_before),
+            deadline_s,
             sent_before=sent_before,
         )
 
@@ -125,6 +117,7 @@ class Client:
             self._client.transfer_creation,
             transfers,
             lambda client: client.create_transfers(transfers, deadline_s=deadline_s, sent_before=sent_before),
+            deadline_s,
             sent_before=sent_before,
         )
 
@@ -139,6 +132,22 @@ class Client:
     ) -> Outcome[CreateTransferResult]:
         """Make one transfer. Concurrent calls from many threads share requests."""
         return self.create_transfers([transfer], deadline_s=deadline_s, sent_before=sent_before)[0]
+
+    def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
+        """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""
+        return items_of(self.account_transfers, query, how)
+
+    def iter_account_balances(self, query: AccountQuery, **how: Unpack[How]) -> Iterator[BalanceRecord]:
+        """Yield the balances of one account after each matching transfer, page by page."""
+        return items_of(self.account_balances, query, how)
+
+    def iter_transfers(self, query: TransferQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
+        """Yield all transfers that match the query, page by page. Use this to search, as a page can be empty."""
+        return items_of(self.query_transfers, query, how)
+
+    def iter_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Iterator[AccountRecord]:
+        """Yield all accounts that match the query, in order of creation, page by page."""
+        return items_of(self.list_accounts, query, how)
 
     operate = _blocking(AsyncClient.operate)
     lookup_accounts = _blocking(AsyncClient.lookup_accounts)
@@ -165,101 +174,32 @@ class Client:
         self,
         creation: Creation[Event, ResultKind],
         events: Sequence[Event],
-        call: Callable[[AsyncClient], Coroutine[object, object, T]],
+        call: Call[T],
+        deadline_s: float | None,
         *,
         sent_before: bool,
     ) -> T:
         """Like `_run`, but truthful about the events if the async client is not asked, or not heard."""
         try:
-            return self._run(call)
-        except Rejected as error:
+            return self._run(call, deadline_s)
+        except (NotCommitted, Rejected) as error:
             creation.check_denial(error, events, sent_before=sent_before)
             raise
-        except KeyboardInterrupt:
+        except BaseException:
+            # Also Ctrl-C, gevent.Timeout, or a time limit of Celery.
             creation.doubt(events)
             raise
 
-    def _run(self, call: Callable[[AsyncClient], Coroutine[object, object, T]]) -> T:
-        """Run a call of the async client on its loop, and wait for it."""
-        errand = _Errand(call, self._client)
-        with self._lock:
-            loop = self._open_loop()
-            loop.call_soon_threadsafe(errand.start)
-        try:
-            return errand.wait()
-        except KeyboardInterrupt:
-            # Nobody is left to read the result.
-            with contextlib.suppress(RuntimeError):  # the loop, and every call with it, has been closed meanwhile
-                loop.call_soon_threadsafe(errand.cancel)
-            raise
-
-    def _open_loop(self) -> asyncio.AbstractEventLoop:
-        if os.getpid() != self._process:
-            raise Rejected(
-                f"this client was made in process {self._process} and is used in {os.getpid()}, a fork of it: "
-                "make a client after the fork"
-            )
+    def _run(self, call: Call[T], deadline_s: float | None) -> T:
+        process = os.getpid()
+        runner = self._runners.get(process) or self._runners.setdefault(process, Runner(self._client))
         if self._is_closed:
-            raise Rejected("this client is closed: make a new one")
-        if self._loop is None:
-            self._loop = new_loop()
-            self._thread = threading.Thread(target=_run_loop, args=(self._loop,), name="raftpay-client", daemon=True)
-            self._thread.start()
-            # A loop that still runs while the interpreter ends may crash the process, whose payments were made.
-            atexit.register(self.close)
-        return self._loop
+            raise Rejected(CLOSED)
+        return runner.run(call, check_deadline(self._client._deadline(deadline_s)))
 
 
-class _Errand(Generic[T]):
-    """A call on its way from a thread to the loop and back. Half the cost of asyncio.run_coroutine_threadsafe."""
-
-    __slots__ = ("_call", "_client", "_ended", "_task")
-
-    def __init__(self, call: Callable[[AsyncClient], Coroutine[object, object, T]], client: AsyncClient) -> None:
-        self._call = call
-        self._client = client
-        # Set by `start`, on the loop. The call is over when the lock is free.
-        self._task: asyncio.Task[T] | None = None
-        self._ended = threading.Lock()
-        self._ended.acquire()
-
-    def start(self) -> None:
-        self._task = asyncio.get_running_loop().create_task(self._call(self._client))
-        self._task.add_done_callback(lambda _: self._ended.release())
-
-    def cancel(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-
-    def wait(self) -> T:
-        """Block the calling thread until the call has ended, and return its result or raise its error."""
-        self._ended.acquire()
-        assert self._task is not None, "only its end frees the lock"
-        if self._task.cancelled():
-            raise OutcomeUnknown(
-                "the client was closed before the call ended",
-                "It may have happened: send the same again, under the same ids, with a new client",
-            )
-        return self._task.result()
-
-
-def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """The background thread."""
-    asyncio.set_event_loop(loop)
-    try:
-        loop.run_forever()
-        # Calls that ended in the last iteration still have to wake their threads.
-        loop.run_until_complete(asyncio.sleep(0))
-    finally:
-        loop.close()
-
-
-async def _wind_up(client: AsyncClient) -> None:
-    """Close the client and wait until every call has ended, so that no thread waits for ever."""
-    await client.close()
-    calls = asyncio.all_tasks() - {asyncio.current_task()}
-    if calls:
-        _, late = await asyncio.wait(calls, timeout=CLOSE_TIMEOUT_S)
-        for call in late:
-            call.cancel()
-        await asyncio.gather(*late, return_exceptions=True)
+def _close_own(runners: dict[int, Runner]) -> Runner | None:
+    runner = runners.get(os.getpid())
+    if runner is not None:
+        runner.close()
+    return runner

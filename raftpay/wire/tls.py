@@ -8,6 +8,7 @@ A certificate `node-n1.crt` or `client-alice.crt` has its key `….key` beside i
 and for nodes `clients-ca.crt`.
 """
 
+import _ssl
 import asyncio
 import ssl
 from collections.abc import Sequence
@@ -40,6 +41,11 @@ _REASONS: Final = {
 
 class Context(ssl.SSLContext):
     """A certificate, and the CAs that are trusted. connections: those that rely on it, open or being made."""
+
+    # The setters of `ssl` recurse for ever once gevent or eventlet has patched that module after this one's import.
+    minimum_version = vars(_ssl._SSLContext)["minimum_version"]
+    verify_flags = vars(_ssl._SSLContext)["verify_flags"]
+    verify_mode = vars(_ssl._SSLContext)["verify_mode"]
 
     def __init__(self, protocol: int) -> None:
         self.connections: WeakSet[asyncio.Transport] = WeakSet()

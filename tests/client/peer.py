@@ -5,6 +5,7 @@ twice. What it does with the next requests is its script; without one it answers
 """
 
 import asyncio
+import ssl
 from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -114,9 +115,9 @@ class Peer:
         self._changed = asyncio.Event()
         self._server: asyncio.Server | None = None
 
-    async def start(self, port: int = 0) -> None:
+    async def start(self, port: int = 0, tls: ssl.SSLContext | None = None) -> None:
         loop = asyncio.get_running_loop()
-        self._server = await loop.create_server(lambda: _PeerConnection(self), "127.0.0.1", port)
+        self._server = await loop.create_server(lambda: _PeerConnection(self), "127.0.0.1", port, ssl=tls)
         self.address = "{}:{}".format(*self._server.sockets[0].getsockname())
 
     async def stop(self) -> None:
@@ -205,11 +206,11 @@ class _PeerConnection(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def peers(count: int = 1) -> AsyncIterator[list[Peer]]:
+async def peers(count: int = 1, tls: ssl.SSLContext | None = None) -> AsyncIterator[list[Peer]]:
     """So many nodes, each on a port of its own."""
     nodes = [Peer() for _ in range(count)]
     for node in nodes:
-        await node.start()
+        await node.start(tls=tls)
     try:
         yield nodes
     finally:

@@ -51,3 +51,12 @@ def test_every_result_number_has_its_member(table: object) -> None:
     assert [int(outcome.result) for outcome in Outcomes(table, [(1, numbers)])] == list(numbers)
     assert [Outcomes(table, [(1, bytes([n]))]).are_ok for n in numbers] == [member.is_ok for member in table.members]
     assert table.unknown_in(numbers + b"\xff") == b"\xff"
+
+
+def test_a_refusal_is_false() -> None:
+    results = CreateTransferResult
+    good = Outcomes(TRANSFER_RESULTS, [(1, bytes([results.CREATED, results.EXISTS]))])
+    mixed = Outcomes(TRANSFER_RESULTS, [(1, bytes([results.CREATED, results.EXCEEDS_CREDITS, results.EXISTS]))])
+
+    assert [bool(outcome) for outcome in mixed] == [True, False, True]
+    assert [bool(outcomes) for outcomes in (good, mixed, Outcomes(TRANSFER_RESULTS, []))] == [True, False, False]

@@ -52,8 +52,8 @@ def test_who_sends_again_what_may_have_happened_is_not_told_that_it_did_not() ->
         another = await error_of(client.create_transfer(transfer("t2"), deadline_s=0.1))
 
         assert (type(again), type(another)) == (OutcomeUnknown, NotCommitted)
-        assert "did not happen" not in str(again)
-        assert "under the same ids" in str(again)
+        assert "No attempt" not in str(again)
+        assert "with the same ids" in str(again)
 
     run(test)
 
@@ -131,7 +131,7 @@ def test_a_request_that_is_wrong_now_says_nothing_of_the_one_before(spoilt: Tran
         error = await error_of(client.create_transfer(spoilt))
 
         assert type(error) is OutcomeUnknown
-        assert "correct it and send it under the same ids" in str(error)
+        assert "Correct it and send it, with the same ids" in str(error)
 
     run(test)
 

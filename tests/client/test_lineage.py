@@ -68,9 +68,9 @@ def test_a_new_client_that_meets_a_node_without_the_latest_entry_can_pay() -> No
 def test_who_does_not_know_whether_he_paid_before_a_loss_is_told_to_go_on_with_a_new_client() -> None:
     async def scenario() -> None:
         async with peers(1) as (leader,), AsyncClient([leader.address]) as client:
-            leader.script += [refuse("unknown"), refuse("restored")]
+            leader.script += [refuse("unknown"), refuse("restored", message="Nothing was written")]
 
-            with pytest.raises(OutcomeUnknown, match=r"It may have happened.*with a new client"):
+            with pytest.raises(OutcomeUnknown, match=r"restored: That attempt was refused. An earlier .* a new client"):
                 await client.create_transfer(Transfer("t", "a", "b", 1))
 
     asyncio.run(scenario())

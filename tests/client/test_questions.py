@@ -191,17 +191,11 @@ def test_answers_may_come_in_any_order() -> None:
     run(test)
 
 
-def test_a_client_belongs_to_one_event_loop() -> None:
+def test_a_client_is_not_shared_between_two_open_event_loops() -> None:
     client = AsyncClient(["127.0.0.1:7201"])
 
-    async def use() -> None:
-        async with client:
-            pass
+    with asyncio.Runner() as first:
+        first.run(client.__aenter__())
 
-    async def misuse() -> None:
-        client._is_closed = False
-        await client.status()
-
-    asyncio.run(use())
-    with pytest.raises(Rejected, match="another event loop"):
-        asyncio.run(misuse())
+        with pytest.raises(Rejected, match="another event loop"):
+            asyncio.run(client.status())

@@ -197,7 +197,7 @@ def test_one_attempt_that_may_have_happened_makes_the_outcome_unknown() -> None:
             node.script.append(hang_up_after)
             node.usual = refuse("unavailable")
 
-            with pytest.raises(OutcomeUnknown, match="under the same ids"):
+            with pytest.raises(OutcomeUnknown, match="with the same ids"):
                 await client.create_transfers([transfer()], deadline_s=0.3)
 
             assert node.created == ["t1"]
@@ -209,7 +209,9 @@ def test_a_node_that_cannot_be_reached_means_that_it_did_not_happen() -> None:
     async def test() -> None:
         gone = await free_address()
         async with AsyncClient([gone]) as client:
-            with pytest.raises(NotCommitted, match=f"last from {gone}: .*never sent.*did not happen"):
+            with pytest.raises(
+                NotCommitted, match=f"last from {gone}: .*never sent.*No attempt of this client took effect"
+            ):
                 await client.create_transfers([transfer()], deadline_s=0.1)
 
     run(test)

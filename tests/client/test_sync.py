@@ -2,8 +2,8 @@
 
 import asyncio
 import inspect
-import os
 import signal
+import ssl
 import subprocess
 import sys
 import threading
@@ -45,7 +45,7 @@ class Background:
 
 
 @contextmanager
-def background() -> Iterator[Background]:
+def background(tls: ssl.SSLContext | None = None) -> Iterator[Background]:
     started: list[Background] = []
     is_ready = threading.Event()
     ends: list[Callable[[], object]] = []
@@ -53,7 +53,7 @@ def background() -> Iterator[Background]:
     async def serve() -> None:
         loop = asyncio.get_running_loop()
         over = asyncio.Event()
-        async with peers() as (node,):
+        async with peers(tls=tls) as (node,):
             started.append(Background(node, loop))
             ends.append(lambda: loop.call_soon_threadsafe(over.set))
             is_ready.set()
@@ -90,7 +90,7 @@ def test_a_call_blocks_until_its_results_are_there() -> None:
 def test_the_twins_have_the_same_methods() -> None:
     def signatures(kind: type) -> dict[str, str]:
         return {
-            name: str(inspect.signature(method))
+            name: str(inspect.signature(method)).replace("AsyncIterator", "Iterator")
             for name, method in inspect.getmembers(kind, inspect.isfunction)
             if not name.startswith("_") or name == "__init__"
         }
@@ -196,30 +196,6 @@ def test_a_closed_client_refuses_calls_and_may_be_closed_again() -> None:
 
     with pytest.raises(Rejected, match="closed: make a new one"):
         client.status()
-
-
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # that is what it is about
-def test_a_fork_is_told_to_make_its_own_client() -> None:
-    with background() as peer, Client([peer.node.address]) as client:
-        client.create_transfer(transfer("t1"))
-        reading, writing = os.pipe()
-        child = os.fork()
-        if child == 0:
-            try:
-                client.create_transfer(transfer("t2"))
-            except Rejected as error:
-                os.write(writing, str(error).encode())
-            client.close()
-            os._exit(0)
-        _, status = os.waitpid(child, 0)
-        message = os.read(reading, 1000).decode()
-        os.close(reading)
-        os.close(writing)
-
-        assert "make a client after the fork" in message
-        assert status == 0
-        assert client.create_transfer(transfer("t3")).is_ok
-        assert peer.node.created == ["t1", "t3"]
 
 
 def test_ctrl_c_ends_the_wait_and_leaves_the_client_usable() -> None:

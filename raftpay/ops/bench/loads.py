@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Final, TypeVar
 
 from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
-from raftpay.client.sync_client import new_loop
 from raftpay.ledger import Transfer
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.ops.bench.books import account_id
 from raftpay.ops.bench.record import Record, Schedule
+from raftpay.wire.loops import new_loop
 
 DEADLINE_S: Final = 30.0
 PAYERS: Final = 64

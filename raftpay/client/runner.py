@@ -1,0 +1,265 @@
+"""The background thread of a blocking client in one process: it runs the calls of an AsyncClient on its own loop.
+
+Rules:
+1. No caller takes a lock. A signal handler or a finalizer can interrupt the holder, and a fork copies it locked.
+2. Every wait has a limit, so a call ends even if the thread is stuck.
+3. A fork happens while the thread rests between two callbacks: OpenSSL's locks would stay locked in the child.
+4. A child never touches or frees its parent's loop. Both share one epoll instance, and the sockets.
+5. No thread runs while the interpreter is finalized: it could crash a process whose payments were made.
+"""
+
+import asyncio
+import atexit
+import contextlib
+import os
+import sys
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Final, Generic, Protocol, TypeVar
+
+from raftpay.client.async_client import CLOSED, AsyncClient
+from raftpay.client.routing import SEND_AGAIN
+from raftpay.client.waiting import ThreadWaiter, new_waiter
+from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.wire.loops import Join, new_loop, real_lock, real_thread_id, start_thread
+
+CLOSE_TIMEOUT_S: Final = 5.0
+# The loop enforces a call's deadline. If it has not done so this much later, the caller stops waiting.
+GRACE_S: Final = 2.0
+# How long a fork waits for the threads to rest, and they for the fork.
+FORK_TIMEOUT_S: Final = 1.0
+
+T = TypeVar("T")
+Call = Callable[[AsyncClient], Coroutine[object, object, T]]
+
+
+class _Job(Protocol):
+    def start(self) -> None:
+        """Called on the loop."""
+
+    def refuse(self, error: ClientError) -> None:
+        """Called instead, from any thread."""
+
+
+class Runner:
+    """The thread starts with the first call, and again with the first one after it has ended."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._process: Final = os.getpid()
+        # None ends the thread.
+        self._inbox: deque[_Job | None] = deque()
+        # Held by the thread, which looks at the inbox again after releasing it. Nobody waits for it.
+        self._claim = real_lock()
+        self._thread_id = 0
+        self._join: Join = lambda _: None
+        # Set while the loop takes jobs.
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._stopping: asyncio.Future[None]
+        self._is_closed = False
+
+    def run(self, call: Call[T], deadline_s: float) -> T:
+        """Run a call of the async client, and wait for its result or its error."""
+        thread_id = real_thread_id()
+        if thread_id == self._thread_id:
+            raise Rejected("a finalizer called this client from the client's own thread: make the call elsewhere")
+        if _exiting and (thread_id not in _exiting or sys.is_finalizing()):
+            raise Rejected(
+                "the interpreter is shutting down: make the call earlier, at the latest in an atexit handler"
+            )
+        errand = _Errand(call, self._client)
+        try:
+            self._submit(errand)
+            return errand.wait(deadline_s + GRACE_S)
+        finally:
+            if not errand.has_ended:
+                # Interrupted: nobody is left to read the result.
+                errand.is_abandoned = True
+                self._call_soon(errand.cancel)
+            if _exiting:
+                self.stop()
+                self.join()
+
+    def close(self) -> None:
+        """Refuse further calls, and let the thread end. Does not wait, so a finalizer may call it."""
+        self._is_closed = True
+        self.stop()
+
+    def stop(self) -> None:
+        self._inbox.append(None)
+        self._call_soon(self._take)
+
+    def join(self) -> None:
+        if real_thread_id() != self._thread_id:
+            self._join(2 * CLOSE_TIMEOUT_S)
+
+    def _submit(self, job: _Job) -> None:
+        self._inbox.append(job)
+        if self._claim.locked():
+            self._call_soon(self._take)
+            return
+        try:
+            start_thread("raftpay-client", self._work)
+        except RuntimeError as error:
+            self._refuse_all(f"the client cannot start its thread: {error}")
+
+    def _call_soon(self, callback: Callable[[], None]) -> None:
+        loop = self._loop
+        if loop is not None and self._process == os.getpid():
+            with contextlib.suppress(RuntimeError):  # it has been closed meanwhile
+                loop.call_soon_threadsafe(callback)
+
+    def _refuse_all(self, problem: str = "") -> None:
+        with contextlib.suppress(IndexError):
+            while True:
+                if (job := self._inbox.popleft()) is not None:
+                    job.refuse(NotCommitted(problem, SEND_AGAIN) if problem else Rejected(CLOSED))
+
+    # ---- in the thread ----------------------------------------------------------------------------------------------
+
+    def _work(self, join: Join) -> None:
+        while self._inbox and self._claim.acquire(blocking=False):
+            self._thread_id, self._join = real_thread_id(), join
+            _running[self] = None
+            try:
+                if self._is_closed:
+                    self._refuse_all()
+                else:
+                    with contextlib.closing(new_loop()) as loop:
+                        loop.run_until_complete(self._serve())
+            except OSError as error:
+                self._refuse_all(f"the client cannot start its event loop: {error}")
+            finally:
+                del _running[self]
+                self._thread_id, self._loop = 0, None
+                self._claim.release()
+
+    async def _serve(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._stopping, self._loop = loop.create_future(), loop
+        self._take()
+        await self._stopping
+        await self._client._disconnect()
+        if calls := asyncio.all_tasks() - {asyncio.current_task()}:
+            _, late = await asyncio.wait(calls, timeout=CLOSE_TIMEOUT_S)
+            for call in late:
+                call.cancel()
+            await asyncio.gather(*late, return_exceptions=True)
+
+    def _take(self) -> None:
+        with contextlib.suppress(IndexError):
+            while self._loop is not None:
+                if (job := self._inbox.popleft()) is None:
+                    self._loop = None
+                    # Calls that were started just now take their first step before the connections close.
+                    asyncio.get_running_loop().call_soon(self._stopping.set_result, None)
+                else:
+                    job.start()
+
+
+class _Errand(Generic[T]):
+    """A call on its way from a thread to the loop and back. Half the cost of asyncio.run_coroutine_threadsafe."""
+
+    __slots__ = ("_call", "_client", "_error", "_task", "_value", "_waiter", "has_ended", "is_abandoned")
+
+    def __init__(self, call: Call[T], client: AsyncClient) -> None:
+        self._call, self._client, self._waiter = call, client, new_waiter()
+        self._task: asyncio.Task[T] | None = None
+        self._error: BaseException | None = None
+        self._value: T
+        self.has_ended = self.is_abandoned = False
+
+    def start(self) -> None:
+        if self.is_abandoned:
+            return
+        try:
+            self._task = asyncio.get_running_loop().create_task(self._call(self._client))
+        except TypeError as error:  # the arguments do not fit the method
+            self.refuse(error)
+        else:
+            self._task.add_done_callback(self._end)
+
+    def refuse(self, error: BaseException | None) -> None:
+        self._error, self.has_ended = error, True
+        self._waiter.wake()
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def _end(self, task: asyncio.Task[T]) -> None:
+        self._task = None
+        error = _unknown("the client was closed before the call ended") if task.cancelled() else task.exception()
+        if error is None:
+            self._value = task.result()
+        self.refuse(error)
+
+    def wait(self, timeout_s: float) -> T:
+        if not self._waiter.wait(timeout_s) and not self.has_ended:
+            raise _unknown(f"the client's thread did not answer within {timeout_s:g} s")
+        if self._error is None:
+            return self._value
+        try:
+            raise self._error
+        finally:
+            # A cycle through the traceback would keep a dropped client until the next garbage collection.
+            self._error = None
+
+
+def _unknown(problem: str) -> OutcomeUnknown:
+    return OutcomeUnknown(problem, "It may have happened: send it again with the same ids")
+
+
+class _Rest:
+    """Holds a thread between two callbacks while another thread forks."""
+
+    def __init__(self) -> None:
+        self.begun, self.over = ThreadWaiter(), ThreadWaiter()
+
+    def start(self) -> None:
+        self.begun.wake()
+        self.over.wait(FORK_TIMEOUT_S)
+
+    def refuse(self, error: ClientError) -> None:
+        self.begun.wake()
+
+
+# Those whose thread runs. A forked child keeps its parent's here for ever (rule 4).
+_running: Final[dict[Runner, None]] = {}
+# By the thread that is forking.
+_rests: Final[dict[int, list[_Rest]]] = {}
+# The thread that runs the atexit handlers, once ours has run.
+_exiting: Final[set[int]] = set()
+
+
+def _others_running() -> list[Runner]:
+    return [one for one in list(_running) if one._process == os.getpid() and one._thread_id != real_thread_id()]
+
+
+def _before_fork() -> None:
+    rests = _rests[real_thread_id()] = []
+    ends_s = time.monotonic() + FORK_TIMEOUT_S
+    for runner in _others_running():
+        rests.append(_Rest())
+        runner._submit(rests[-1])
+    for rest in rests:
+        rest.begun.wait(max(0.0, ends_s - time.monotonic()))
+
+
+def _after_fork() -> None:
+    for rest in _rests.pop(real_thread_id(), ()):
+        rest.over.wake()
+
+
+def _at_exit() -> None:
+    _exiting.add(real_thread_id())
+    runners = _others_running()
+    for runner in runners:
+        runner.stop()
+    for runner in runners:
+        runner.join()
+
+
+os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_rests.clear)
+atexit.register(_at_exit)

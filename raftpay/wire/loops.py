@@ -1,0 +1,136 @@
+"""An event loop for a background thread, and a real thread to run it on, also where gevent or eventlet has patched the
+standard library. Used by the blocking client.
+
+A patched `threading.Thread` is a greenlet. A loop inside one would block all other greenlets, appear to them as their
+running loop, and live on in a forked child. Neither library is imported here unless the program has done so.
+"""
+
+import _socket
+import asyncio
+import contextlib
+import sys
+import threading
+from collections.abc import Callable
+from importlib import import_module
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+if TYPE_CHECKING:
+    _BaseLoop = asyncio.SelectorEventLoop
+else:
+    try:
+        from uvloop import Loop as _BaseLoop
+    except ImportError:
+        _BaseLoop = asyncio.SelectorEventLoop
+
+# Waits for a thread's end, at most so many seconds.
+Join = Callable[[float], object]
+
+
+def patched_by() -> Literal["gevent", "eventlet", ""]:
+    """The library that has patched the standard library, if any. That can change at any time."""
+    if (monkey := sys.modules.get("gevent.monkey")) is not None and getattr(monkey, "saved", None):
+        return "gevent"
+    if (patcher := sys.modules.get("eventlet.patcher")) is not None and getattr(patcher, "already_patched", None):
+        return "eventlet"
+    return ""
+
+
+def _original(name: str) -> Any:  # Any: a function of the module _thread
+    if patched_by() == "gevent":
+        return sys.modules["gevent.monkey"].get_original("_thread", name)
+    module = sys.modules["eventlet.patcher"].original("_thread") if patched_by() else import_module("_thread")
+    return getattr(module, name)
+
+
+# Bound once, so that later patches do not reach them.
+real_lock: Final[Callable[[], threading.Lock]] = _original("allocate_lock")
+real_thread_id: Final[Callable[[], int]] = _original("get_ident")
+_start_new_thread: Final = _original("start_new_thread")
+
+
+def start_thread(name: str, target: Callable[[Join], None]) -> None:
+    """Run target in a real daemon thread, and pass it the way to wait for that thread. Raises RuntimeError."""
+    if not patched_by():
+        thread = threading.Thread(target=lambda: target(threading.current_thread().join), name=name, daemon=True)
+        thread.start()
+        return
+    ended = real_lock()
+    ended.acquire()
+
+    def join(timeout_s: float) -> None:
+        if ended.acquire(timeout=timeout_s):
+            ended.release()
+
+    def run() -> None:
+        try:
+            target(join)
+        finally:
+            ended.release()
+
+    _start_new_thread(run, ())
+
+
+def new_loop() -> asyncio.AbstractEventLoop:
+    """Call it in the thread that will run the loop. uvloop halves the cost of handing a call over and back."""
+    return _Loop()
+
+
+class _Loop(_BaseLoop):
+    """Resolves host names in threads of its own.
+
+    asyncio's pool of threads may consist of greenlets, and delays the interpreter's exit. libuv's pool crashes a forked
+    child when that exits.
+    """
+
+    # Any: the many options of asyncio, passed on.
+    async def create_connection(  # type: ignore[override]  # only as `dial` calls it
+        self, make_protocol: Callable[[], asyncio.Protocol], host: str, port: int, **options: Any
+    ) -> tuple[asyncio.Transport, asyncio.Protocol]:
+        *firsts, last = await _resolve(host)
+        for address in firsts:
+            with contextlib.suppress(OSError):
+                return await super().create_connection(make_protocol, address, port, **options)
+        return await super().create_connection(make_protocol, last, port, **options)
+
+    def close(self) -> None:
+        super().close()
+        # Patched sockets have given this thread a hub, whose files would outlive it.
+        if patched_by() == "gevent":
+            sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
+        elif patched_by() == "eventlet":
+            hub = sys.modules["eventlet.hubs"].get_hub()
+            hub.abort(wait=hub.running)
+            with contextlib.suppress(AttributeError):  # not every kind of hub has a file
+                hub.poll.close()
+
+
+async def _resolve(host: str) -> list[str]:
+    """The IP addresses of a host. Raises OSError or UnicodeError."""
+    with contextlib.suppress(ValueError):
+        ip_address(host)
+        return [host]
+    loop = asyncio.get_running_loop()
+    found: asyncio.Future[list[str] | Exception] = loop.create_future()
+
+    def settle(answer: list[str] | Exception) -> None:
+        if not found.done():
+            found.set_result(answer)
+
+    def look_up(_: Join) -> None:
+        answer: list[str] | Exception
+        try:
+            answer = [str(row[4][0]) for row in _socket.getaddrinfo(host, None, 0, _socket.SOCK_STREAM)]
+        except (OSError, UnicodeError) as error:
+            answer = error
+        with contextlib.suppress(RuntimeError):  # the loop has been closed
+            loop.call_soon_threadsafe(settle, answer)
+
+    try:
+        start_thread("raftpay-resolver", look_up)
+    except RuntimeError as error:
+        raise OSError(f"cannot resolve {host}: {error}") from error
+    answer = await found
+    if isinstance(answer, Exception):
+        raise answer
+    return answer
