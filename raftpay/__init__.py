@@ -1,6 +1,7 @@
 """raftpay: a payments ledger kept identical on three or five nodes by Raft.
 
 The public names for programs. They are loaded on first use, so that `import raftpay` stays light.
+PYTEST_DONT_REWRITE: otherwise pytest warns if a program imports this package before it loads the plugin.
 """
 
 from importlib import import_module

@@ -136,7 +136,8 @@ class _Session:
             for creation in (client.account_creation, client.transfer_creation)
         }
         self.questions: Final = asyncio.Semaphore(QUESTIONS_IN_FLIGHT_MAX)
-        self.finalizer: Final = weakref.finalize(client, self.close_soon)
+        # Weakly: finalizers are global, and would keep the loop and all that it refers to.
+        self.finalizer: Final = weakref.finalize(client, _close_soon, weakref.ref(self))
         self.finalizer.atexit = False
 
     async def close(self) -> None:
@@ -157,6 +158,11 @@ class _Session:
             return
         with contextlib.suppress(RuntimeError):  # the loop is closed
             self.loop.call_soon_threadsafe(begin)
+
+
+def _close_soon(reference: weakref.ref[_Session]) -> None:
+    if (session := reference()) is not None:
+        session.close_soon()
 
 
 # Sessions of a parent process. Freeing them would take the parent's sockets out of the epoll instance that both share.

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -202,6 +203,18 @@ def test_a_dropped_async_client_closes_its_connections() -> None:
             await node.wait_until(lambda: not node.connections)
 
     asyncio.run(scenario())
+
+
+def test_a_loop_that_is_dropped_with_its_client_is_freed() -> None:
+    loop = asyncio.new_event_loop()
+    loop.client = loop.run_until_complete(AsyncClient(["127.0.0.1:1"]).__aenter__())
+    loop.close()
+    freed = weakref.ref(loop)
+
+    del loop
+    gc.collect()
+
+    assert freed() is None
 
 
 # ---- servers and task queues ----------------------------------------------------------------------------------------
