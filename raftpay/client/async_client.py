@@ -473,12 +473,7 @@ class AsyncClient:
         if not wants_leader and address is None:
             session.neighbours.look()
         effort = Effort(
-            operation.name,
-            operation.kind,
-            self._router,
-            wants_leader=wants_leader,
-            aimed=check_address(address),
-            wants_current=operation.is_about_books and read != "local",
+            operation.name, operation.kind, self._router, wants_leader=wants_leader, aimed=check_address(address)
         )
         # Identifies an action, which carries no id: equal actions have equal parameters.
         act = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is Kind.ACT else []

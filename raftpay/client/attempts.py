@@ -98,16 +98,10 @@ async def _attempt(connections: Connections, effort: Effort, make_params: MakePa
         is_copy = not effort.is_aimed and connections.known.is_foreign_copy(connection.epoch)
         if is_copy and not await connections.try_adopt_copy(connection):
             return effort.pass_over(COPY)
-        if effort.wants_current and connection.is_greeting_old and connections.known.lineage is not None:
-            connection.greet_again(connections.known)
         sent = connection.ask(effort.method, make_params())
     except TokenRefusedError as error:
         return effort.refused(RpcError("forbidden", str(error)))
     except OSError as error:
         return effort.unreachable(str(error) or type(error).__name__)
     effort.sent()
-    ending = await sent
-    is_answered = isinstance(ending, RpcResponse) and ending.error is None
-    if effort.wants_current and is_answered and (why := await connections.why_outdated(connection)):
-        return effort.pass_over(why)
-    return judge(effort, ending)
+    return judge(effort, await sent)

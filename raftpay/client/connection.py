@@ -22,8 +22,6 @@ CONNECT_TIMEOUT_S: Final = 1.0
 # Of a response: a page of thousands of records is longer than any request may be.
 ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
 UNANSWERED_MAX: Final = 1024
-# How long queries rely on a node's greeting. A switch to a standby takes longer.
-GREETING_S: Final = 0.1
 
 # How a sent request ended: its response, or the loss of the connection. Called exactly once.
 Ending = RpcResponse | ConnectionError
@@ -67,9 +65,8 @@ class Connection(asyncio.Protocol):
         # What the node said about the connection itself (message id 0) before closing it.
         self._farewell = ""
         self.is_open = False
-        # The node's latest greeting, and when one was last asked for.
+        # The node's latest greeting.
         self.epoch = EpochInfo(is_open=False)
-        self._greeted_at = 0.0
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
     def request(self, method: str, params: Params, on_ending: OnEnding) -> int:
@@ -115,28 +112,9 @@ class Connection(asyncio.Protocol):
         await self._begin(Operations.log_in, Token(token))
 
     async def greet(self, lineage: int | None) -> EpochInfo:
-        """Say which lineage of books the client knows, and learn about the node's. Raises like `_begin`."""
-        self._greeted_at = self._loop.time()
+        """Say which lineage the client knows, and learn about the node's. Raises like `_begin`."""
         self.epoch = await self._begin(Operations.greet, Greeting(lineage))
         return self.epoch
-
-    @property
-    def is_greeting_old(self) -> bool:
-        return self._loop.time() - self._greeted_at >= GREETING_S
-
-    def greet_again(self, known: KnownLedger) -> None:
-        """Greet without waiting: `epoch` is renewed before any later request has its response.
-
-        Raises ConnectionError if nothing was sent.
-        """
-
-        def on_ending(ending: Ending) -> None:
-            if isinstance(ending, RpcResponse) and ending.error is None:
-                self.epoch = decode_value(Operations.greet.reply_decoder, ending.result)
-                known.meet(self.epoch)
-
-        self._greeted_at = self._loop.time()
-        self.request(Operations.greet.name, Greeting(known.lineage), on_ending)
 
     async def _begin(self, operation: Operation[Asked, Reply], asked: Asked) -> Reply:
         """Ask for something without which the connection is of no use.
@@ -228,11 +206,8 @@ class Connections:
     ) -> None:
         """secure: returns how to secure the next connection; None without TLS. given: the caller's addresses."""
         self._patience, self._secure, self._given = patience, secure, given
-        self._loop = asyncio.get_running_loop()
         self._open: dict[str, Connection] = {}
         self._opening: dict[str, asyncio.Task[Connection | OSError]] = {}
-        # Addresses whose latest dial failed, and when.
-        self._failed_at: dict[str, float] = {}
         # As long as it has no lineage, there is a greeting before each request.
         self.known: Final = known
         self.is_closed = False
@@ -264,7 +239,7 @@ class Connections:
         """Accept the copy that this node serves if all given addresses belong to it. Raises OSError."""
         copy = connection.epoch.lineage
         if self.known.lineage is None:
-            greetings = await self._survey(connection)
+            greetings = await self._survey()
             unsure = {address for address in self._given if address not in greetings or not greetings[address].is_copy}
             unsure -= await self._members(connection) if unsure else set()
             is_alone = not unsure and all(one.lineage == copy for one in greetings.values() if one.is_copy)
@@ -276,29 +251,10 @@ class Connections:
         await self.connect(connection.address)
         return True
 
-    async def why_outdated(self, connection: Connection) -> str:
-        """Why this node's answer to a query must not be used, since another cluster has newer data; "" if it may."""
-        epoch = connection.epoch
-        if self.known.is_current(epoch):
-            return ""
-        return self.known.why_outdated(epoch, ()) or self.known.why_outdated(
-            epoch, (await self._survey(connection)).values()
-        )
-
-    async def _survey(self, asking: Connection) -> dict[str, EpochInfo]:
-        """Recent greetings by address. Addresses that failed before are dialled again, but not waited for."""
-        awaited = []
-        for address in self._given:
-            connection = self._open.get(address)
-            if self.is_closed or connection is asking:
-                continue
-            if address in self._failed_at:
-                if self._loop.time() - self._failed_at[address] >= GREETING_S:
-                    self._begin_dial(address)
-            elif address in self._opening or connection is None or not connection.is_open or connection.is_greeting_old:
-                awaited.append(self._begin_dial(address))
-        if awaited:
-            await asyncio.wait(awaited)
+    async def _survey(self) -> dict[str, EpochInfo]:
+        """The greetings of all nodes that answer, by address."""
+        if not self.is_closed:
+            await asyncio.wait([self._begin_dial(address) for address in self._given])
         return {address: connection.epoch for address, connection in self._open.items() if connection.is_open}
 
     async def _members(self, connection: Connection) -> set[str]:
@@ -317,15 +273,8 @@ class Connections:
         task = self._opening.get(address)
         if task is None:
             task = self._opening[address] = asyncio.create_task(self._dial(address))
-            task.add_done_callback(lambda done: self._end_dial(address, done))
+            task.add_done_callback(lambda _: self._opening.pop(address, None))
         return task
-
-    def _end_dial(self, address: str, task: asyncio.Task[Connection | OSError]) -> None:
-        del self._opening[address]
-        if not task.cancelled() and isinstance(task.result(), OSError):
-            self._failed_at[address] = self._loop.time()
-        else:
-            self._failed_at.pop(address, None)
 
     async def _dial(self, address: str) -> Connection | OSError:
         try:

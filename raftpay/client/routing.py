@@ -181,21 +181,12 @@ class Effort:
     """One request over all its attempts: where it goes next, and whether it may have happened.
 
     aimed: the only address to ask; such a request is sent once, and that node's reply is final.
-    wants_current: a query that no outdated ledger may answer (ledgers.py).
     """
 
     def __init__(
-        self,
-        method: str,
-        kind: Kind,
-        router: Router,
-        *,
-        wants_leader: bool,
-        aimed: str | None = None,
-        wants_current: bool = False,
+        self, method: str, kind: Kind, router: Router, *, wants_leader: bool, aimed: str | None = None
     ) -> None:
         self.is_aimed: Final = aimed is not None
-        self.wants_current: Final = wants_current and aimed is None
         self.method: Final = method
         self._kind = kind
         self.router: Final = router
@@ -251,7 +242,7 @@ class Effort:
         return self._elsewhere()
 
     def pass_over(self, why: str) -> Decision:
-        """The node serves the wrong ledger (ledgers.py). Nothing was sent to it but a query."""
+        """The node serves the wrong ledger (ledgers.py). Nothing was sent."""
         self._passed_over = f"{self.address} was skipped: {why}"
         self.router.failed(self.address)
         return self._elsewhere()

@@ -1,20 +1,17 @@
-"""A client whose addresses lead to more than one cluster: a standby, a predecessor, a copy."""
+"""A client whose addresses lead to more than one cluster: a standby, or a copy."""
 
-import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 
 import pytest
 
 from raftpay import AsyncClient, NotCommitted, OutcomeUnknown
-from raftpay.client import connection
 from raftpay.operations import EpochInfo, MemberInfo, MemberList
 from tests.client.clock import run_unhurried
 from tests.client.peer import Peer, answer_with, free_address, peers, refuse
 from tests.client.test_sync import transfer
 
-FIRST, ENDED = EpochInfo(), EpochInfo(is_open=False, is_ended=True)
-STANDBY, SUCCESSOR = EpochInfo(number=2, is_open=False), EpochInfo(number=2)
+FIRST = EpochInfo()
 COPY = EpochInfo(number=2, lineage=9, is_copy=True)
 
 
@@ -30,43 +27,14 @@ def with_two(first: EpochInfo, second: EpochInfo, test: Callable[[Peer, Peer, As
     run_unhurried(scenario())
 
 
-@pytest.mark.parametrize(("live", "other"), [(FIRST, STANDBY), (SUCCESSOR, ENDED), (FIRST, COPY)])
-def test_a_query_is_answered_by_the_ledger_that_takes_payments(live: EpochInfo, other: EpochInfo) -> None:
-    async def test(one: Peer, two: Peer, client: AsyncClient) -> None:
-        one.usual, two.usual = answer_with([None]), answer_with([])
+def test_a_copy_answers_only_a_query_that_is_aimed_at_it() -> None:
+    async def test(original: Peer, copy: Peer, client: AsyncClient) -> None:
+        original.usual, copy.usual = answer_with([None]), answer_with([])
 
         assert await client.lookup_transfers(["t"]) == [None]
-        assert await client.lookup_transfers(["t"], address=two.address) == []
+        assert await client.lookup_transfers(["t"], address=copy.address) == []
 
-    with_two(live, other, test)
-
-
-def test_a_client_that_only_reads_follows_a_switch() -> None:
-    async def test(standby: Peer, first: Peer, client: AsyncClient) -> None:
-        standby.usual, first.usual = answer_with([None]), answer_with([])
-        before = await client.lookup_transfers(["t"])
-        first.epoch = ENDED
-        await asyncio.sleep(connection.GREETING_S)
-        between = await client.lookup_transfers(["t"])
-        standby.epoch = SUCCESSOR
-        await asyncio.sleep(connection.GREETING_S)
-
-        assert (before, between, await client.lookup_transfers(["t"])) == ([], [], [None])
-
-    with_two(STANDBY, FIRST, test)
-
-
-def test_a_standby_does_not_answer_for_a_cluster_that_is_down_unless_old_data_will_do() -> None:
-    async def test(standby: Peer, first: Peer, client: AsyncClient) -> None:
-        standby.usual = answer_with([None])
-        await client.create_transfer(transfer("t"))
-        await first.stop()
-
-        with pytest.raises(NotCommitted, match="is a standby"):
-            await client.lookup_transfers(["t"], deadline_s=0.3)
-        assert await client.lookup_transfers(["t"], read="local") == [None]
-
-    with_two(STANDBY, FIRST, test)
+    with_two(FIRST, COPY, test)
 
 
 def test_a_copy_gets_no_payment_from_a_client_that_has_the_addresses_of_both() -> None:

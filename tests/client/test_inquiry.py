@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from raftpay import AsyncClient, CreateTransferResult, NodeStatus, NotCommitted, Transfer
+from raftpay.operations import EpochInfo
 from tests.client.peer import Action, Arrival, Peer, answer, hang_up_before, peers, refuse, send_garbage, stay_silent
 from tests.client.test_questions import STATUS
 
@@ -95,6 +96,10 @@ def test_a_new_leader_that_a_third_node_names_is_asked_itself() -> None:
             lambda leader, other: tell(msgspec.structs.replace(STATUS, leader_address="127.0.0.1:1")),
             id="the one that is named is dead",
         ),
+        pytest.param(
+            lambda leader, other: tell(status_of(other, epoch=EpochInfo(2, is_open=False))), id="a standby leads"
+        ),
+        pytest.param(lambda leader, other: tell(status_of(other, epoch=EpochInfo(2, is_copy=True))), id="a copy leads"),
         pytest.param(lambda leader, other: hang_up_before, id="the other hangs up"),
         pytest.param(lambda leader, other: refuse("overloaded"), id="the other is overloaded"),
         pytest.param(lambda leader, other: send_garbage(b"\xc1"), id="the other talks rubbish"),
