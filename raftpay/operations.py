@@ -502,7 +502,7 @@ class Operations:
     )
     opening = Operation(Request, Opening, Role.ADMIN, "What opening a restored ledger will do.")
     open_books = Operation(
-        Request,
+        OpenBooks,
         tuple[int, ResultNumber],
         Role.ADMIN,
         "Opens a restored ledger for writes. Safe to repeat. Replies with the time and 0.",

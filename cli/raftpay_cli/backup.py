@@ -16,7 +16,7 @@ from raftpay.ledger.window import WindowSizes
 from raftpay.ops.backups import back_up
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import Backups, History, SavedState, open_backups, open_to_write
-from raftpay.recovery.expiring import obsolete
+from raftpay.recovery.expiring import obsolete, remove
 from raftpay.recovery.keys import make_key_files
 from raftpay.recovery.rebuilding import rebuilt
 from raftpay_cli.command import Group, pass_settings
@@ -98,12 +98,12 @@ def now(settings: Settings, url: str, node: str | None) -> int:
     taken = back_up(
         settings.view(timeout_s=TIMEOUT_S),
         settings.data_directories(),
-        open_to_write(url, key_file),
+        lambda: open_to_write(url, key_file),
         node=node,
         deadline_s=settings.deadline_s,
         certificate=settings.certificate(),
     )
-    settings.settle(f"The books after entry {taken.index:,} are backed up.")
+    settings.settle(f"The ledger is backed up to entry {taken.index:,}.")
     emit(msgspec.to_builtins(taken), is_json=settings.is_json, table=lambda: [_table([taken])])
     identity = "" if key_file is None else " --identity FILE"
     say(f"Backed up from {taken.node}. Prove that it can be restored: raftpay backup verify --from {url}{identity}")
@@ -131,17 +131,19 @@ def list_backups(settings: Settings, url: str, identity: Path | None) -> int:
 @click.option("--all", "is_all", is_flag=True, help="Also read what only earlier points in time need.")
 @pass_settings
 def verify(settings: Settings, url: str, identity: Path | None, is_all: bool) -> int:
-    """Rebuild the books of each cluster from its last backup alone, and compare them with those of the running node.
+    """Rebuild each cluster's ledger from the backup alone, and compare it with what the running nodes had.
 
-    Needs room for them in the temporary folder ($TMPDIR). Exits with 1 if a cluster could not be restored.
+    Needs room for the ledger in the temporary folder ($TMPDIR). Exits with 1 if a cluster could not be restored, or a
+    record in the backup is damaged.
     """
     backups, verdicts = open_backups(url, identity), []
-    for history in _histories(backups, url):
-        say(f"Rebuilding the books of {history.cluster_id} up to entry {history.end:,}")
+    for history in _histories(backups, url, is_whole=is_all):
+        say(f"Rebuilding the ledger of {history.cluster_id} up to entry {history.end:,}")
         verdicts.append((history, _problem(backups, history, is_all=is_all)))
     value = [{**_value(history), "is_good": not problem, "problem": problem} for history, problem in verdicts]
     emit(value, is_json=settings.is_json, table=lambda: _verdicts(verdicts))
-    return ExitCode.OK if verdicts and not any(problem for _, problem in verdicts) else ExitCode.REFUSED
+    is_good = verdicts and not backups.damage and not any(problem for _, problem in verdicts)
+    return ExitCode.OK if is_good else ExitCode.REFUSED
 
 
 @backup.command()
@@ -160,7 +162,7 @@ def status(settings: Settings, url: str, identity: Path | None) -> int:
             founding_id=history.founding_id,
             end=history.end,
             behind_s=behind_s.get(history.founding_id),
-            oldest_ns=min(state.taken_ns for state in history.states),
+            oldest_ns=history.first_ns,
             newest_ns=history.last_ns,
             verified_ns=backups.verified_ns(history),
             size_bytes=sum(backups.sizes(history).values()),
@@ -189,8 +191,7 @@ def expire(settings: Settings, url: str, keep: str, dry_run: bool) -> int:
     backups = open_backups(url, None if config.backup is None else config.backup.key)
     found = obsolete(backups, config.cluster_id, keep_days=int(keep[:-1]), now_ns=time.time_ns())
     if not dry_run:
-        for name in found:
-            backups.store.remove(name)
+        remove(backups, found)
         settings.settle(f"{len(found):,} objects are removed.")
     value = {"objects": len(found), "size_bytes": sum(found.values()), "is_removed": not dry_run}
     what = "would be removed" if dry_run else "removed"
@@ -209,8 +210,14 @@ def _behind_s(settings: Settings) -> dict[int, float]:
     return {node.founding_id: node.shipping.behind_s for node in nodes if node.shipping and node.shipping.is_shipping}
 
 
-def _histories(backups: Backups, url: str) -> Sequence[History]:
-    found = backups.histories()
+def tell_damage(backups: Backups) -> None:
+    for _, damage in sorted(backups.damage.items()):
+        say(f"Skipped: {damage}")
+
+
+def _histories(backups: Backups, url: str, *, is_whole: bool = True) -> Sequence[History]:
+    found = backups.histories(is_whole=is_whole)
+    tell_damage(backups)
     if not found:
         say(f"There is no backup in {url}: another folder, or a volume that is not mounted?")
     return found
@@ -218,7 +225,7 @@ def _histories(backups: Backups, url: str) -> Sequence[History]:
 
 def _problem(backups: Backups, history: History, *, is_all: bool) -> str:
     """Why the books cannot be restored; "" if they can."""
-    if history.cut_off:
+    if history.cut_off and history.states:
         return f"{history.cut_off}. Take a backup now: raftpay backup now"
     try:
         with rebuilt(backups, history.recipe(history.end), None, WindowSizes()):
@@ -241,7 +248,7 @@ def _value(history: History) -> dict[str, str | int]:
 
 def _conditions(found: Sequence[Condition]) -> Iterator[Table | str]:
     numbers = ["up to entry", "behind", "size"]
-    names = ["cluster", "founding", "from (UTC)", "to (UTC)", *numbers, "verified"]
+    names = ["cluster", "bootstrap id", "from (UTC)", "to (UTC)", *numbers, "verified"]
     shown = table(*names, right=numbers, whole=["cluster"])
     for one in found:
         shown.add_row(
@@ -268,18 +275,28 @@ def _mib(size_bytes: int) -> str:
 
 
 def _table(states: Sequence[SavedState]) -> Table:
-    shown = table("cluster", "founding", "taken (UTC)", "up to entry", "from", right=["up to entry"], whole=["cluster"])
+    shown = table(
+        "cluster",
+        "bootstrap id",
+        "taken (UTC)",
+        "up to entry",
+        "from",
+        right=["up to entry"],
+        whole=["cluster", "bootstrap id"],
+    )
     for one in states:
         shown.add_row(one.cluster_id, f"{one.founding_id:x}", second(one.taken_ns), f"{one.index:,}", one.node)
     return shown
 
 
 def _reach(history: History) -> str:
-    return f"{history.cluster_id}, founding {history.founding_id:x}: can be restored up to entry {history.end:,}"
+    return f"{history.cluster_id}, bootstrap id {history.founding_id:x}: can be restored up to entry {history.end:,}"
 
 
 def _verdicts(verdicts: Sequence[tuple[History, str]]) -> Iterator[Table | str]:
-    shown = table("cluster", "founding", "up to entry", "", right=["up to entry"], whole=["cluster"])
+    shown = table(
+        "cluster", "bootstrap id", "up to entry", "", right=["up to entry"], whole=["cluster", "bootstrap id"]
+    )
     for one, problem in verdicts:
         shown.add_row(one.cluster_id, f"{one.founding_id:x}", f"{one.end:,}", word("differs" if problem else "ok"))
     yield shown

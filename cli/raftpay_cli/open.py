@@ -1,4 +1,4 @@
-"""`raftpay open`: opens restored books."""
+"""`raftpay open`: opens a restored ledger."""
 
 import time
 from collections.abc import Iterator
@@ -9,6 +9,7 @@ import msgspec
 from raftpay.operations import Opening
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
+from raftpay_cli.foundings import founding_number
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import duration, emit, facts, is_wanted, moment, say
 from raftpay_cli.settings import Settings
@@ -18,27 +19,58 @@ _DUE_SHOWN = 20
 
 
 @click.command(cls=Command)
-@click.option("--yes", is_flag=True, help="Open them without asking.")
+@click.option("--yes", is_flag=True, help="Open it without asking.")
+@click.option(
+    "--replace",
+    "replaces",
+    metavar="HEX",
+    help="The bootstrap id of the cluster to close for good, if it cannot be seen to be down.",
+)
 @pass_settings
-def open(settings: Settings, yes: bool) -> int:
-    """Open the books of a restored cluster, after showing what that will do.
+def open(settings: Settings, yes: bool, replaces: str | None) -> int:
+    """Open a restored ledger for payments, after showing what that will do.
 
-    Until then the cluster answers queries but takes no payments, and no hold expires: look around, and move clients
-    over when you are ready. Requires the role admin, and is recorded in the ledger.
+    Until then the cluster answers queries but takes no payments, and no hold expires. Unless it is a test copy, opening
+    it closes the cluster that it was restored from for good. That one must have backed up nothing for 30 seconds, and
+    its hosts must report its nodes as down, or you must name it with --replace. Requires the role admin, and is
+    recorded in the ledger.
     """
+    named = None if replaces is None else founding_number(replaces)
     with open_client(settings) as client:
         found = client.opening()
         emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
         if found.epoch.is_open:
-            say("The books are open already; nothing was changed.")
+            say("The ledger is open already; nothing was changed.")
             return ExitCode.DONE_BEFORE
-        if not yes and not is_wanted("Open the books?"):
+        say(_consequence(found))
+        if not yes and not is_wanted("Open the ledger?"):
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
-        client.open_books(deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
-        settings.settle("The books are open.")
-    say("The books are open.")
+        client.open_books(replaces=named, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
+        settings.settle("The ledger is open.")
+    say("The ledger is open.")
     return ExitCode.OK
+
+
+def _consequence(found: Opening) -> str:
+    """What opening does to the other cluster."""
+    other = found.predecessor
+    if found.epoch.is_copy:
+        return "This is a test copy: opening it affects no other cluster."
+    if other is None or not other.is_fenced:
+        founding_id = found.epoch.origin_id if other is None else other.founding_id
+        why = "this cluster has no [backup] target" if other is None else "it is not known to watch this backup target"
+        return (
+            f"Warning: opening may not stop the cluster that had this ledger (bootstrap id {founding_id:x}): {why}. "
+            "Stop its nodes for good, and those of any cluster that has taken over from it, or there will be two "
+            "ledgers."
+        )
+    nodes = "".join(f", {name} at {address}" for name, address in other.nodes.items())
+    last = f"Its last backup was {duration(max(0, time.time() - other.time / 1e9))} ago. " if other.time else ""
+    return (
+        f"Opening closes the other cluster for good: bootstrap id {other.founding_id:x}{nodes}. {last}"
+        "For a test, use `raftpay restore --copy` instead."
+    )
 
 
 def _facts(found: Opening) -> Iterator[tuple[str, str]]:
@@ -46,7 +78,7 @@ def _facts(found: Opening) -> Iterator[tuple[str, str]]:
     yield "epoch", f"{epoch.number}"
     if epoch.time:
         age_s = time.time() - epoch.time / 1e9
-        yield "time of the books", f"{moment(epoch.time)}, {duration(age_s)} ago"
+        yield "ledger time", f"{moment(epoch.time)}, {duration(age_s)} ago"
         yield "", "payments acknowledged after it are missing, unless they were sent again"
     if not epoch.is_open:
         yield "holds that expire at once", f"{found.due_count:,}"

@@ -26,9 +26,9 @@ from raftpay_cli.amounts import show
 from raftpay_cli.backup import identity_option
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
+from raftpay_cli.foundings import founding_number
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, moment, say, table
-from raftpay_cli.restore import founding_number
 from raftpay_cli.settings import Settings
 
 _SIZES: Final = WindowSizes()

@@ -1,5 +1,6 @@
 """`raftpay restore`: a new cluster with the books of a backup."""
 
+import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -7,20 +8,26 @@ from pathlib import Path
 import click
 import msgspec
 
+from raftpay.config import parse, render_local
 from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger import Ledger
 from raftpay.ledger.window import WindowSizes
+from raftpay.ops.ports import free_pairs
 from raftpay.ops.probe import ask_all, is_listening
 from raftpay.recovery.backups import Backups, History, open_backups
 from raftpay.recovery.rebuilding import index_before
 from raftpay.recovery.restoring import Restored, preview
 from raftpay.recovery.restoring import restore as restore_cluster
-from raftpay_cli.backup import identity_option, source_option
+from raftpay.recovery.timelines import DAMAGED_HEIR
+from raftpay.storage.disk import RealDisk
+from raftpay.storage.files import save_durably
+from raftpay_cli.backup import identity_option, source_option, tell_damage
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
+from raftpay_cli.foundings import founding_number
 from raftpay_cli.output import emit, facts, moment, say
 from raftpay_cli.periods import nanoseconds
-from raftpay_cli.settings import Settings
+from raftpay_cli.settings import CONFIG_NAME, Settings
 
 _SIZES = WindowSizes()
 _DUE_SHOWN = 20
@@ -29,69 +36,87 @@ _DUE_SHOWN = 20
 @click.command(cls=Command)
 @source_option
 @identity_option
-@click.option("--to-index", type=click.IntRange(min=1), metavar="N", help="The books after log entry N.")
-@click.option("--to-time", metavar="TIME", help="The books at that time: ISO 8601, UTC if no zone is given.")
-@click.option("--before", metavar="TRANSFER_ID", help="The books before the log entry with that transfer.")
+@click.option("--copy", "is_copy", is_flag=True, help="Make a test copy, which cannot affect the original.")
 @click.option(
-    "--founding", metavar="HEX", help="As `backup list` shows it. [default: that which goes on with the books]"
+    "--into",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="With --copy: a new local cluster in this folder, for `raftpay up --data DIR`.",
 )
-@click.option("--dry-run", is_flag=True, help="Rebuild the books and describe them, but write no data directory.")
+@click.option("--to-index", type=click.IntRange(min=1), metavar="N", help="The ledger after log entry N.")
+@click.option(
+    "--to-time", metavar="TIME", help="The ledger at that time: ISO 8601, UTC without a zone. A date means its start."
+)
+@click.option("--before", metavar="TRANSFER_ID", help="The ledger before the log entry with that transfer.")
+@click.option(
+    "--founding", metavar="HEX", help="The bootstrap id, as `backup list` shows it. [default: the active cluster's]"
+)
+@click.option("--dry-run", is_flag=True, help="Rebuild the ledger and describe it, but write no data directory.")
 @pass_settings
 def restore(
     settings: Settings,
     url: str,
     identity: Path | None,
+    is_copy: bool,
+    into: Path | None,
     to_index: int | None,
     to_time: str | None,
     before: str | None,
     founding: str | None,
     dry_run: bool,
 ) -> int:
-    """Fill the empty data directories of all nodes in the cluster.toml from a backup.
+    """Fill the empty data directories of all nodes in the cluster file from a backup.
+
+    Without --copy this is a recovery: once you open the restored cluster, it replaces the original for good. For a test
+    or for staging, always use --copy.
 
     Everything that was backed up is restored, unless a point in time is given. The nodes may have other names and
-    addresses than before, and there may be five instead of three; the cluster id stays. Nodes that still have the old
-    books cannot join the new cluster.
+    addresses than before, and there may be five instead of three; the cluster id stays.
 
     \b
-    raftpay restore --from file:///mnt/backup --dry-run
-    raftpay restore --from file:///mnt/backup --to-time 2026-01-31T12:00:00
+    raftpay restore --from file:///mnt/backup --copy --into test-copy
+    raftpay restore --from file:///mnt/backup --to-time 2026-01-31T12:00:00Z
     """
     points = sum(option is not None for option in (to_index, to_time, before))
     if points > 1:
         raise click.UsageError("--to-index, --to-time and --before exclude each other")
-    config, backups = settings.cluster(), open_backups(url, identity)
-    if points and config.standby is not None and not dry_run:
+    if into is not None and not is_copy:
+        raise click.UsageError("--into makes a test copy: add --copy")
+    is_after, backups = _is_after(to_time, before), open_backups(url, identity)
+    text = "" if into is None else _local_file(settings, backups, into)
+    config = settings.cluster() if into is None else parse(text, into.absolute() / CONFIG_NAME)
+    is_standby = config.standby is not None and not is_copy
+    if points and is_standby and not dry_run:
         raise ConfigError(
-            f"{config.path} has a section [standby]: the nodes would go on with the backup, past the point that you "
-            "want. Remove the section, and run this again. Nothing was written"
+            f"{config.path} has a section [standby]: the nodes would follow the backup past the point that you want. "
+            "Remove the section, and run this again. Nothing was written"
         )
     if not dry_run:
         check_none_runs({node.name: node.client for node in config.nodes.values()})
     history = _history(backups, config.cluster_id, founding)
-    if history.cut_off and not points:
-        way_out = (
-            "Look for another copy of the backup, or for a node's disk; to go on without these entries, add "
-            f"--to-index {history.end}"
-            if config.standby is None
-            else f"Run `raftpay backup now --to {url}` at the first cluster, then this again"
-        )
-        raise Rejected(f"{history.cut_off}. Nothing was written. {way_out}")
+    if not points:
+        _check_reaches_end(history, url, is_standby=is_standby)
     index = history.end if to_index is None else to_index
-    if to_time is not None or before is not None:
+    if is_after is not None:
         say("Searching the log for that point")
-        index = index_before(backups, history, _is_after(to_time, before), None, _SIZES)
+        index = index_before(backups, history, is_after, None, _SIZES)
     found, now_ns = history.recipe(index), time.time_ns()
     if dry_run:
         books = preview(backups, found, now_ns, sizes=_SIZES, on_damage=say)
     else:
-        books = restore_cluster(backups, found, config, now_ns, sizes=_SIZES, on_damage=say)
-        settings.settle(f"The books after entry {index:,} are restored.")
+        books = restore_cluster(backups, found, config, now_ns, sizes=_SIZES, on_damage=say, is_copy=is_copy)
+        if into is not None:
+            save_durably(RealDisk(into), CONFIG_NAME, text.encode())
+        settings.settle(f"The ledger is restored up to entry {index:,}.")
     emit(msgspec.to_builtins(books), is_json=settings.is_json, table=lambda: [facts(described(books))])
-    if config.standby is None or dry_run:
-        say(advice(books, is_restored=not dry_run))
+    if is_copy and not dry_run:
+        say(_copy_advice(into))
+    elif is_standby and not dry_run:
+        say("Start the nodes: they follow what is backed up from now on. See `raftpay standby status`")
     else:
-        say("Start the nodes: they go on with what is backed up from now on. See `raftpay standby status`")
+        say(advice(books, is_restored=not dry_run, is_rewound=index < history.end))
+        if not dry_run:
+            say(_replacing(history))
     return ExitCode.OK
 
 
@@ -101,42 +126,86 @@ def check_none_runs(addresses: Mapping[str, str]) -> None:
     if running := [f"{name} ({addresses[name]})" for name, is_running in listening.items() if is_running]:
         raise ConfigError(
             f"still running: {', '.join(running)}. Nothing was written: beside the old cluster the new one would be a "
-            "second ledger, and each would accept payments that the other lacks. Stop all nodes first"
+            "second ledger, and each would accept payments that the other lacks. For a recovery, stop all nodes first. "
+            "For a test, use `raftpay restore --copy --into DIR`"
         )
 
 
+def _local_file(settings: Settings, backups: Backups, folder: Path) -> str:
+    """The cluster file of a copy on this machine. It needs no other, if the backup is of one cluster."""
+    if (folder / CONFIG_NAME).exists():
+        raise ConfigError(f"{folder} has a cluster already. Name a new folder. Nothing was written")
+    ids = sorted({history.cluster_id for history in backups.histories(is_whole=False)})
+    if not ids:
+        raise Rejected("there is no backup there: is it another folder, or a volume that is not mounted?")
+    if len(ids) > 1 and settings.config is None and not Path(CONFIG_NAME).exists():
+        raise ConfigError(f"there are backups of {', '.join(ids)}. Name the cluster file of one with --config")
+    is_given = len(ids) > 1 or settings.config is not None
+    return render_local(cluster_id=settings.cluster().cluster_id if is_given else ids[0], ports=free_pairs(3))
+
+
 def _history(backups: Backups, cluster_id: str, founding: str | None) -> History:
-    if founding is not None:
-        return backups.history(cluster_id, founding_number(founding))
-    found = backups.history(cluster_id)
-    if found.heir:
+    found = backups.history(cluster_id, None if founding is None else founding_number(founding), is_whole=False)
+    tell_damage(backups)
+    if found.heir and founding is None:
         raise Rejected(
-            f"another cluster, founding {found.heir:x}, has taken over these books, and its backup is elsewhere. "
-            "Restore from there: what was paid since is not here. To have the old books all the same, add --founding "
-            f"{found.founding_id:x}"
+            f"{_successor(found)} has taken over this ledger, and no backup of it is here. Restore its backup, which "
+            f"has the later payments. To have the old ledger all the same, add --founding {found.founding_id:x}"
         )
     return found
 
 
-def founding_number(founding: str) -> int:
-    """Raises click.BadParameter."""
-    try:
-        return int(founding, 16)
-    except ValueError as error:
-        raise click.BadParameter(f"{founding!r} is not a founding as `raftpay backup list` shows it") from error
+def _check_reaches_end(history: History, url: str, *, is_standby: bool) -> None:
+    if history.cut_off and history.states:
+        way_out = (
+            f"Run `raftpay backup now --to {url}` at the first cluster, then this again"
+            if is_standby
+            else "Look for another copy of the backup, or for a node's disk; to go on without these entries, add "
+            f"--to-index {history.end}"
+        )
+        raise Rejected(f"{history.cut_off}. Nothing was written. {way_out}")
 
 
-def _is_after(to_time: str | None, transfer: str | None) -> Callable[[Ledger], bool]:
-    """Whether the books are past the wanted point."""
+def _successor(history: History) -> str:
+    return "another cluster" + ("" if history.heir == DAMAGED_HEIR else f", with the bootstrap id {history.heir:x},")
+
+
+def _replacing(history: History) -> str:
+    """Which cluster a recovery ends."""
+    if history.heir:
+        return (
+            f"Warning: {_successor(history)} has taken over this ledger. Stop all its nodes for good before you open "
+            "this one, or there will be two ledgers. Keep the same target under [backup]: only there can "
+            "`raftpay open` close the other."
+        )
+    return (
+        f"This is a recovery: the restored cluster replaces {history.cluster_id} (bootstrap id "
+        f"{history.founding_id:x}, last backup {moment(history.last_ns)}) for good. For a test, delete these "
+        "directories and use --copy."
+    )
+
+
+def _copy_advice(folder: Path | None) -> str:
+    start = (
+        "Start its nodes; `raftpay open` lets it take test payments."
+        if folder is None
+        else f"Start it with `raftpay up --data {shlex.quote(str(folder))}`; `raftpay open --config "
+        f"{shlex.quote(str(folder / CONFIG_NAME))}` lets it take test payments."
+    )
+    return f"This is a test copy: it ignores [backup] and [standby], and can never replace the original. {start}"
+
+
+def _is_after(to_time: str | None, transfer: str | None) -> Callable[[Ledger], bool] | None:
+    """Whether a ledger is past the wanted point; None if that is not to be searched for."""
     if to_time is not None:
         time_ns = nanoseconds(to_time)
         return lambda ledger: ledger.time > time_ns
-    return lambda ledger: ledger.lookup_transfers([str(transfer)]) != [None]
+    return None if transfer is None else lambda ledger: ledger.lookup_transfers([transfer]) != [None]
 
 
 def described(books: Restored) -> Iterator[tuple[str, str]]:
     yield "last log entry", f"{books.index:,}"
-    yield "time of the books", moment(books.time)
+    yield "ledger time", moment(books.time)
     yield "accounts", f"{books.accounts:,}"
     yield "transfers", f"{books.transfers:,}"
     yield "holds that expire when it is opened", f"{len(books.due):,}"
@@ -145,10 +214,15 @@ def described(books: Restored) -> Iterator[tuple[str, str]]:
         yield "", ", ".join(books.due[:_DUE_SHOWN]) + more
 
 
-def advice(books: Restored, *, is_restored: bool) -> str:
+def advice(books: Restored, *, is_restored: bool, is_rewound: bool = False) -> str:
+    """is_rewound: the backup goes on, and the operator has chosen an earlier point."""
+    # Entry times are 0 in a ledger that has never had an account.
+    after = f"after {moment(books.time)}" if books.time else "since the cluster began"
     missing = (
-        f"Payments acknowledged after {moment(books.time)} may be missing. Send them again under the same ids: what is "
-        "in the books is not paid twice."
+        f"Payments made {after} are left out. Do not send them all again, which would repeat what you are undoing: "
+        "`raftpay reconcile` lists them."
+        if is_rewound
+        else f"Payments acknowledged {after} may be missing. Send them again under the same ids: none is paid twice."
     )
     start = (
         "Start the nodes. They answer queries, and take payments once you run `raftpay open`."

@@ -28,20 +28,20 @@ def standby() -> None:
 @standby.command("status")
 @pass_settings
 def show_status(settings: Settings) -> int:
-    """Show how far the standby has followed. Exits with 3 if it stands still."""
+    """Show how far the standby has followed. Exits with 3 if it is stalled."""
     found = _following(_leader(settings))
     emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
     return ExitCode.NODE_FAILED if found.problem else ExitCode.OK
 
 
 @standby.command()
-@click.option("--yes", is_flag=True, help="Close the other cluster's books without asking.")
+@click.option("--yes", is_flag=True, help="Close the first cluster's ledger without asking.")
 @pass_settings
 def switch(settings: Settings, yes: bool) -> int:
     """Let the standby replace the cluster that it follows, without losing anything.
 
-    The other cluster closes its books for good, and the standby opens them once it has the last entry: writes stop for
-    about a second. Both must reach the backup. Refused if the standby is not close behind.
+    The first cluster closes its ledger for good, and the standby opens it once it has the last entry: writes stop for
+    about a second. Both must reach the backup target. Refused if the standby is not close behind.
     """
     return _take_over(settings, accepts_loss=False, is_decided=yes)
 
@@ -52,8 +52,9 @@ def switch(settings: Settings, yes: bool) -> int:
 def promote(settings: Settings, accept_loss: bool) -> int:
     """Let the standby replace a cluster that is gone or cut off.
 
-    It opens with everything that was backed up. If the other cluster still runs, it acknowledges nothing more as soon
-    as it reaches the backup or, with `lease_s` in its file, before the standby opens.
+    The standby opens with everything that was backed up, and the first cluster is closed for good. If that one has
+    `lease_s` in its file, it stops before the standby opens. Without a lease it takes payments for as long as it cannot
+    reach the backup target: make sure that it is down.
     """
     if not accept_loss:
         raise click.UsageError(
@@ -65,11 +66,15 @@ def promote(settings: Settings, accept_loss: bool) -> int:
 
 def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> int:
     before = _leader(settings)
-    if before.epoch.is_open and before.epoch.number > 1 and settings.cluster().standby is not None:
+    if (
+        before.epoch.is_open
+        and before.epoch.number > 1
+        and not before.epoch.is_copy
+        and settings.cluster().standby is not None
+    ):
         say("This cluster has taken over already; nothing was changed.")
         return ExitCode.DONE_BEFORE
-    source = _following(before).source
-    say(f"The cluster that is backed up to {source} closes its books for good.")
+    say(_consequence(before, accepts_loss=accepts_loss))
     if not is_decided and not is_wanted("Go on?"):
         say("Nothing was changed.")
         return ExitCode.NOT_COMMITTED
@@ -89,9 +94,21 @@ def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> i
     return ExitCode.OK
 
 
+def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
+    """Names the cluster that is ended."""
+    following = _following(leader)
+    last = f", last {duration(max(0, time.time() - following.time / 1e9))} ago" if following.time else ""
+    told = (
+        f"This closes another cluster for good: {leader.cluster_id}, bootstrap id {leader.epoch.origin_id:x}, backed "
+        f"up to {following.source}{last}."
+    )
+    cut_off = " Unless it has a lease, it takes payments while it is cut off from that target: keep its nodes down."
+    return told + cut_off * accepts_loss
+
+
 def _opened(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
     yield "epoch", f"{epoch.number}"
-    yield "time of the books", moment(epoch.time)
+    yield "ledger time", moment(epoch.time)
 
 
 def _leader(settings: Settings) -> NodeStatus:
@@ -105,8 +122,8 @@ def _following(leader: NodeStatus) -> FollowingInfo:
     """Raises Rejected if this is no standby."""
     if leader.following is None:
         raise Rejected(
-            "this cluster is no standby: its books are open, or its file has no section [standby]. Name the standby's "
-            "file: --config"
+            "this cluster is no standby: its ledger is open, it is a test copy, or its file has no section [standby]. "
+            "Name the standby's file with --config"
         )
     return leader.following
 

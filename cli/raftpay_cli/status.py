@@ -258,7 +258,9 @@ def _headline(view: ClusterView) -> Text:
     up = [node.status for node in members if node.status is not None]
     clusters = sorted({status.cluster_id for status in up})
     kind = "TEST COPY of cluster " if any(status.epoch.is_copy for status in up) else "cluster "
-    line = Text.assemble(kind, (", ".join(clusters) or "?", "bold"), f": {len(up)} of {len(members)} nodes up, ")
+    waiting = sum(bool(status.waits_for) for status in up)
+    count = f": {len(up)} of {len(members)} nodes up, " + (f"{waiting} of them waiting, " if waiting else "")
+    line = Text.assemble(kind, (", ".join(clusters) or "?", "bold"), count)
     if view.leader is not None:
         epoch = f" in epoch {view.leader.epoch.number}" if view.leader.epoch.number > 1 else ""
         if view.leader.refusal:

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, TypedDict, Unpack
+from typing import Any, Final, Self, TypedDict, Unpack, cast
 
 import msgspec
 
@@ -72,6 +72,7 @@ from raftpay.operations import (
     OfTransfers,
     OldAccess,
     OldMember,
+    OpenBooks,
     Opening,
     Operation,
     Operations,
@@ -375,9 +376,15 @@ class AsyncClient:
         """Return what `open_books` will do."""
         return await self._ask(Operations.opening, Request(), deadline_s=deadline_s)
 
-    async def open_books(self, *, deadline_s: float | None = None) -> None:
-        """Open a restored ledger: from then on it takes writes, and pending transfers that are overdue expire."""
-        await self._ask(Operations.open_books, Request(), deadline_s=deadline_s)
+    async def open_books(self, *, replaces: int | None = None, deadline_s: float | None = None) -> None:
+        """Open a restored ledger: from then on it takes writes, and holds that have fallen due expire.
+
+        Unless it is a test copy, that closes the cluster that it was restored from for good (`opening().predecessor`).
+        replaces: that cluster's bootstrap id; needed if it cannot be seen to be down.
+        """
+        # Nodes of release 0.1 take no parameter.
+        asked = cast(OpenBooks, Request()) if replaces is None else OpenBooks(replaces)
+        await self._ask(Operations.open_books, asked, deadline_s=deadline_s)
 
     async def take_over(self, *, accepts_loss: bool = False, deadline_s: float | None = None) -> None:
         """Let a standby replace the cluster that it follows, which becomes read-only for good.

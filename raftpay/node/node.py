@@ -33,6 +33,7 @@ from raftpay.wire.tls import NodeTls
 # Imported only where they are configured: their libraries take time and memory.
 if TYPE_CHECKING:
     from raftpay.recovery.following import Following
+    from raftpay.recovery.inheriting import Inheriting
     from raftpay.recovery.shipping import Shipping
     from raftpay.recovery.succession import Fence
 
@@ -67,17 +68,20 @@ class Node:
         self.replica, self.raft, self.tls = replica, replica.raft, replica.raft.options.tls
         self.shipping: Shipping | None = None
         self.fence: Fence | None = None
+        self.inheriting: Inheriting | None = None
         self.following: Following | None = None
         if config.backup is not None:
-            from raftpay.recovery import shipping, succession  # noqa: PLC0415
+            from raftpay.recovery import inheriting, shipping, succession, target  # noqa: PLC0415
 
-            self.shipping = shipping.Shipping(replica, name, config.cluster_id, config.backup, parts.outside)
-            self.fence = succession.Fence(replica, config.cluster_id, config.backup, parts.outside)
+            place = target.Target(replica, config.cluster_id, config.backup, parts.outside)
+            self.shipping, self.inheriting = shipping.Shipping(place, name), inheriting.Inheriting(place)
+            self.fence = succession.Fence(place, self.shipping)
         if config.standby is not None:
             from raftpay.recovery import following  # noqa: PLC0415
 
             self.following = following.Following(replica, config.cluster_id, config.standby, parts.outside)
-        self.service = Service(config, name, replica, Protection(self.shipping, self.fence, self.following))
+        protection = Protection(self.shipping, self.fence, self.inheriting, self.following)
+        self.service = Service(config, name, replica, protection)
         self.front = ClientFront(config.limits, parts.watched(self.service.begin))
         self._opened = opened.pop_all()
 
@@ -171,7 +175,7 @@ class Node:
         await self.service.reads.close()
         self.service.group_commit.abandon()
         await self.front.stop()
-        for task in (self.shipping, self.following, self.fence):
+        for task in (self.shipping, self.following, self.fence, self.inheriting):
             if task is not None:
                 await task.stop()
         await self.replica.stop()

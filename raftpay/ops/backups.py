@@ -1,11 +1,11 @@
 """Backups of a running cluster: which node on this machine to take one from, and what that node has applied."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from raftpay.errors import ConfigError, NotCommitted
-from raftpay.operations import DigestAt, Operations
+from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.operations import DigestAt, NodeStatus, Operations
 from raftpay.ops.archives import is_of
 from raftpay.ops.check import ANSWER_TIMEOUT_S
 from raftpay.ops.members import ClusterView, SeenNode
@@ -17,7 +17,7 @@ from raftpay.recovery.taking import AppliedBooks, take
 def back_up(
     view: ClusterView,
     in_file: Mapping[str, Path],
-    backups: Backups,
+    open_target: Callable[[], Backups],
     *,
     node: str | None,
     deadline_s: float,
@@ -25,15 +25,26 @@ def back_up(
 ) -> SavedState:
     """Back up everything that the cluster had acknowledged before the call.
 
+    open_target: called only once there is something to write, because the first writer sets the target's key.
     node: the one whose data directory is read; None chooses a follower if there is one. Raises ConfigError if no
         running node's directory is on this machine, NotCommitted if the node does not keep up with a leader.
     """
     seen, path = _source(view, in_file, node)
 
     def applied() -> AppliedBooks:
-        return _applied(seen, deadline_s, certificate)
+        return _applied(seen, peers, deadline_s, certificate)
 
-    return take(path, backups, applied)
+    peers = {member.name: member.peer for member in (view.members.members if view.members else ())}
+    if problem := wait_for(doubt_of, seen.address, deadline_s=deadline_s, certificate=certificate):
+        raise NotCommitted(f"{seen.name} ({seen.address}): {problem}. No backup was made")
+    if (status := probe(seen.address, certificate=certificate)) is not None:
+        _check_is_no_copy(status)
+    return take(path, open_target(), applied)
+
+
+def _check_is_no_copy(status: NodeStatus) -> None:
+    if status.epoch.is_copy:
+        raise Rejected("this is a test copy, and its backup could be mistaken for the real one. Nothing was written")
 
 
 def _source(view: ClusterView, in_file: Mapping[str, Path], wanted: str | None) -> tuple[SeenNode, Path]:
@@ -54,7 +65,7 @@ def _source(view: ClusterView, in_file: Mapping[str, Path], wanted: str | None) 
     return node, paths[name]
 
 
-def _applied(node: SeenNode, deadline_s: float, certificate: Path | None) -> AppliedBooks:
+def _applied(node: SeenNode, peers: Mapping[str, str], deadline_s: float, certificate: Path | None) -> AppliedBooks:
     started_s = time.monotonic()
     # Without doubt the node has applied everything that was acknowledged before the question.
     problem = wait_for(doubt_of, node.address, deadline_s=deadline_s, certificate=certificate)
@@ -63,6 +74,8 @@ def _applied(node: SeenNode, deadline_s: float, certificate: Path | None) -> App
         digest = ask(node.address, Operations.state_digest, DigestAt(), timeout_s=left_s, certificate=certificate)
         status = probe(node.address, certificate=certificate)
         if digest is not None and status is not None:
-            return AppliedBooks(status.founding_id, digest.index, digest.digest)
+            _check_is_no_copy(status)
+            is_unopened = not status.epoch.is_open and not status.epoch.is_ended
+            return AppliedBooks(status.founding_id, digest.index, digest.digest, peers, is_unopened)
         problem = "it stopped answering"
     raise NotCommitted(f"{node.name} ({node.address}): {problem}. No backup was made")

@@ -1,225 +1,112 @@
-"""The backups in a store: states and the log, and how the books after any log entry are put together from them.
+"""The backups in a store: reads and writes states, files and the log.
 
 | folder | has |
 | --- | --- |
-| states/ | a signed record for each state that a running node had |
-| log-CLUSTER-FOUNDING/ | committed entries, in signed blocks named by their first and last entry and the time |
+| states/ | a signed record for each state that a running node had (timelines.py) |
+| log-CLUSTER-FOUNDING.2/ | committed entries, in signed and chained blocks (blocks.py) |
 | snapshots-CLUSTER-FOUNDING/ | snapshots, by index |
 | key/ | the public key for which everything here is encrypted |
 | history/ | the sealed files that snapshots name, of all clusters |
-| verified-CLUSTER-FOUNDING/ | when the books were rebuilt, and up to which entry |
+| end-CLUSTER-FOUNDING/ | its successor and its leases (heirs.py) |
+| verified-CLUSTER-FOUNDING/ | when the ledger was rebuilt, and up to which entry |
 
 A committed entry is the same on every node, so all nodes of one founding of a cluster write one log. A state has the
-hash of its snapshot, and that has those of its files: whoever has no signing key can add nothing to the books.
+hash of its snapshot, and that has those of its files: whoever has no signing key can add nothing to the ledger. Names
+of another form are somebody else's, and are passed over.
 """
 
-import hashlib
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Final
 
 import msgspec
-from msgspec import Struct
 
 from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected
-from raftpay.recovery.heirs import Succession
-from raftpay.recovery.keys import Keys
+from raftpay.recovery.blocks import PAGE, UNKNOWN, Block, Log, continuing, link, listed, may_be_same
+from raftpay.recovery.heirs import line_of
+from raftpay.recovery.keys import SIGNATURE_BYTES, Keys
 from raftpay.recovery.objects import Objects
 from raftpay.recovery.outside import REAL, Outside
 from raftpay.recovery.store import Store, check_put_new
 from raftpay.recovery.threads import side_by_side
+from raftpay.recovery.timelines import DAMAGED_HEIR, FORMAT_VERSION, STATES, current, states_prefix
+from raftpay.recovery.timelines import History as History
+from raftpay.recovery.timelines import Recipe as Recipe
+from raftpay.recovery.timelines import SavedState as SavedState
+from raftpay.recovery.timelines import SnapshotObject as SnapshotObject
 from raftpay.storage.journal import Entry
 from raftpay.storage.snapshots import FOLDER as SNAPSHOTS
 from raftpay.storage.snapshots import snapshot_name
 
-FORMAT_VERSION: Final = 1
-_STATES: Final = "states"
-_HISTORY: Final = "history"
+HISTORY: Final = "history"
 _KEY: Final = "key/recipient"
+_NO_KEY: Final = "no key"
 _READ_AT_ONCE: Final = 8
-_BLOCK: Final = re.compile(r"([0-9]{20})-([0-9]{20})-([0-9]{20})-[0-9a-f]{64}")
+# The newest snapshot is in one of so many newest states, whichever nodes took them.
+_NEWEST_STATES: Final = 8
+_HASH: Final = "[0-9a-f]{64}"
+_STATE: Final = re.compile(rf"v\.([a-z0-9-]+)\.([0-9a-f]+)\.[0-9]{{20}}-{_HASH}")
+_OLD_STATE: Final = re.compile(_HASH)
+_SNAPSHOT: Final = re.compile(rf"[0-9]+-[0-9]+-{_HASH}(\.{_HASH})?")
+_VERIFIED: Final = re.compile("([0-9]{20})-[0-9]+")
+_RECIPIENT: Final = re.compile(f"age1[0-9a-z]{{58}}|{_NO_KEY}".encode())
 
-# The index of an entry, and a digest of part of the books after it (Ledger.sample).
+# The index of an entry, and a digest of part of the ledger after it (Ledger.sample).
 Sample = tuple[int, int]
 _decode_block: Final = msgspec.msgpack.Decoder(tuple[list[tuple[int, int, bytes]], list[Sample]]).decode
 
 
-class SnapshotObject(Struct, frozen=True):
-    """index, term: of the last entry included. digest: SHA-256 in hex."""
-
-    index: int
-    term: int
-    digest: str
-
-
-class SavedState(Struct, frozen=True, kw_only=True):
-    """The books after one committed entry, as a running node had them.
-
-    founding_id: the founding of the cluster that the entry belongs to. node: where it was taken.
-    taken_ns: by that machine's clock. index: of the entry. digest: of the books after it, from the node's memory.
-    snapshot: an earlier state, from which the log leads to this one; None if the log has everything.
-    """
-
-    version: int = FORMAT_VERSION
-    cluster_id: str
-    founding_id: int
-    node: str
-    taken_ns: int
-    index: int
-    digest: str
-    snapshot: SnapshotObject | None
-
-    @property
-    def name(self) -> str:
-        """Of its record."""
-        return f"{_STATES}/{hashlib.sha256(msgspec.json.encode(self)).hexdigest()}"
-
-
-@dataclass(frozen=True, slots=True)
-class Block:
-    """The log entries from first to last, in the record of that name. time_ns: when it was written."""
-
-    first: int
-    last: int
-    time_ns: int
-    name: str
-
-
-@dataclass(frozen=True, slots=True)
-class Recipe:
-    """How to rebuild the books after the entry `index`: from a snapshot, None for empty books, and the entries after
-    it.
-
-    states: what running nodes had, by entry; the rebuilt books must have the same digests.
-    older: the recipe for the same books from an older snapshot; raises Rejected if the log does not lead there. None if
-        there is no snapshot.
-    """
-
-    cluster_id: str
-    founding_id: int
-    index: int
-    snapshot: SnapshotObject | None
-    blocks: Sequence[Block]
-    states: Mapping[int, SavedState]
-    older: "Callable[[], Recipe] | None" = None
-
-    @property
-    def first(self) -> int:
-        """The first entry to apply."""
-        return 1 if self.snapshot is None else self.snapshot.index + 1
-
-
-@dataclass(frozen=True, slots=True)
-class History:
-    """All that was backed up of one founding of a cluster. states, blocks: by their entries. heir: the founding that
-    goes on with its books; 0 for none.
-    """
-
-    cluster_id: str
-    founding_id: int
-    states: Sequence[SavedState]
-    blocks: Sequence[Block]
-    heir: int = 0
-
-    @property
-    def snapshots(self) -> list[SnapshotObject]:
-        """Newest first."""
-        found = {state.snapshot.index: state.snapshot for state in self.states if state.snapshot is not None}
-        return [found[index] for index in sorted(found, reverse=True)]
-
-    @property
-    def last_ns(self) -> int:
-        """When anything was backed up last."""
-        return max([*(state.taken_ns for state in self.states), *(block.time_ns for block in self.blocks)])
-
-    @property
-    def end(self) -> int:
-        """The last entry. That of a state counts even if the log does not reach it: it must not go unnoticed."""
-        newest = next(iter(self.snapshots), None)
-        return max(self.reach(newest).index, *(state.index for state in self.states))
-
-    @property
-    def gaps(self) -> list[tuple[int, int]]:
-        """The first and last entries of each part of the log that is missing after the oldest snapshot."""
-        found, end = (
-            [],
-            min((0 if state.snapshot is None else state.snapshot.index for state in self.states), default=0),
-        )
-        for block in self.blocks:
-            if block.first > end + 1:
-                found.append((end + 1, block.first - 1))
-            end = max(end, block.last)
-        return found
-
-    @property
-    def cut_off(self) -> str:
-        """Says so if entries were backed up that cannot be restored, because earlier ones are missing; else ""."""
-        end, last = self.end, max((block.last for block in self.blocks), default=0)
-        return f"entry {end + 1:,} is missing from the backup, which goes on up to {last:,}" if last > end else ""
-
-    def reach(self, snapshot: SnapshotObject | None) -> Recipe:
-        """From that snapshot, or from empty books, as far as the log goes without a gap."""
-        chain = continuing(self.blocks, 0 if snapshot is None else snapshot.index)
-        index = chain[-1].last if chain else 0 if snapshot is None else snapshot.index
-        states = {state.index: state for state in self.states}
-        return Recipe(self.cluster_id, self.founding_id, index, snapshot, chain, states)
-
-    def recipe(self, index: int) -> Recipe:
-        """How to rebuild the books after that entry. Raises Rejected if something that it takes was not backed up."""
-        return self._recipe(index, [snapshot for snapshot in self.snapshots if snapshot.index <= index])
-
-    def _recipe(self, index: int, snapshots: Sequence[SnapshotObject]) -> Recipe:
-        """From the first of these snapshots, or from empty books."""
-        found = self.reach(next(iter(snapshots), None))
-        if found.index < index:
-            raise Rejected(
-                f"the books after entry {index:,} cannot be rebuilt: entry {found.index + 1:,} is in no backup. The "
-                f"last entry before it that can be restored is {found.index:,}"
-            )
-        older = partial(self._recipe, index, snapshots[1:]) if snapshots else None
-        return replace(found, index=index, older=older)
-
-
 class Backups:
-    """All backups in a store. keys: to write or to read them with. clock_ns: dates what is written."""
+    """All backups in a store. keys: to write or to read them with. clock_ns: dates what is written.
+
+    damage: by name, what is wrong with each record that had to be passed over.
+    """
 
     def __init__(self, store: Store, keys: Keys | None = None, *, clock_ns: Callable[[], int] = time.time_ns) -> None:
-        self.store, self._objects, self.clock_ns = store, Objects(store, keys or Keys()), clock_ns
+        self.store, self.objects, self.clock_ns = store, Objects(store, keys or Keys()), clock_ns
+        self.damage: dict[str, str] = {}
+
+    def bind_key(self) -> None:
+        """Note the key of this writer in the store. Raises ConfigError if the backups there have another.
+
+        Sealed files are stored once, for the first key: with two, neither identity could restore.
+        """
+        own = str(self.objects.keys.recipient or _NO_KEY).encode()
+        if (found := self.store.get(_KEY)) is None:
+            self.store.put_new(_KEY, own)
+            found = self.store.get(_KEY) or b""
+        if found != own and (_RECIPIENT.fullmatch(found) or not self._has_signed()):
+            raise ConfigError(
+                f"the backups in this target are encrypted for {found.decode(errors='replace')} ({_KEY} says so), "
+                f"and this one would be for {own.decode()}. Name their key file under [backup] in the cluster file. "
+                f"If nothing has been backed up there yet, remove {_KEY}"
+            )
+
+    def _has_signed(self) -> bool:
+        """Whether one of the first states was written with this key, which then is that of the store."""
+        names = [f"{STATES}/{name}" for name in self.store.list(STATES, limit=_NEWEST_STATES)]
+        return any((self.store.get(name) or b"")[:SIGNATURE_BYTES] == self.objects.keys.sign(name) for name in names)
 
     # ---- files of the data directory
 
-    def files(self) -> set[str]:
-        """The digests of all sealed files that are stored."""
-        return set(self.store.list(_HISTORY))
-
-    def put_file(self, cluster_id: str, founding_id: int, name: str, digest: str, parts: Iterable[bytes]) -> None:
-        """Store a snapshot or a sealed file, by its name in the data directory, unless it is there.
-
-        Raises CorruptionError, with nothing stored, if the parts are not what the digest says.
-        """
-        place = _place(cluster_id, founding_id, name, digest)
-        if not self.store.has(place):
-            self._objects.put_file(place, parts, name)
-
     def file(self, recipe: Recipe, name: str, digest: str) -> Iterator[bytes]:
         """The parts of a file of the recipe's snapshot. Raises CorruptionError, also if it is missing."""
-        return self._objects.file(_place(recipe.cluster_id, recipe.founding_id, name, digest))
+        return self.objects.file(place(recipe.cluster_id, recipe.founding_id, name, digest))
+
+    def snapshot_sizes(self, cluster_id: str, founding_id: int) -> dict[str, int]:
+        """The size in bytes of each object of that founding's snapshots."""
+        folder = snapshots_folder(cluster_id, founding_id)
+        return {f"{folder}/{name}": size for name, size in listed(self.store, folder) if _SNAPSHOT.fullmatch(name)}
 
     def sizes(self, history: History) -> dict[str, int]:
         """The size in bytes of each object that belongs to that founding alone."""
-        key = history.cluster_id, history.founding_id
-        states = {state.name for state in history.states}
-        return {
-            name: size
-            for folder in (_STATES, log_folder(*key), snapshots_folder(*key))
-            for name, size in ((f"{folder}/{name}", size) for name, size in self.store.list(folder).items())
-            if folder != _STATES or name in states
-        }
+        states = {state.name: SIGNATURE_BYTES + len(msgspec.json.encode(state)) for state in history.states}
+        blocks = {block.name: block.size_bytes for block in history.blocks}
+        return states | blocks | self.snapshot_sizes(history.cluster_id, history.founding_id)
 
     def read_all(self, history: History) -> None:
         """Read every snapshot and block, also those that only earlier points in time need. Raises CorruptionError."""
@@ -230,38 +117,72 @@ class Backups:
 
     # ---- the log
 
-    def put_entries(
-        self, cluster_id: str, founding_id: int, entries: Sequence[Entry], samples: Sequence[Sample] = ()
-    ) -> Block:
-        """Continue the log with committed entries. samples: of the books after some of them."""
-        data = msgspec.msgpack.encode(([(entry.index, entry.term, entry.payload) for entry in entries], samples))
-        first, last, time_ns = entries[0].index, entries[-1].index, self.clock_ns()
-        prefix = f"{log_folder(cluster_id, founding_id)}/{first:020d}-{last:020d}-{time_ns:020d}-"
-        return Block(first, last, time_ns, self._objects.put_record(prefix, self._objects.keys.pack(data)))
+    def log(self, cluster_id: str, founding_id: int) -> Log:
+        return Log(self.store, cluster_id, founding_id)
 
-    def blocks(self, cluster_id: str, founding_id: int, *, after: int = 0) -> list[Block]:
-        """The log, by first entry. Blocks may overlap, and there may be gaps. after: only those that begin later."""
-        folder = log_folder(cluster_id, founding_id)
-        found = map(_BLOCK.fullmatch, self.store.list(folder, after=f"{after + 1:020d}"))
-        return [
-            Block(int(name[1]), int(name[2]), int(name[3]), f"{folder}/{name[0]}") for name in found if name is not None
-        ]
+    def put_entries(
+        self,
+        cluster_id: str,
+        founding_id: int,
+        entries: Sequence[Entry],
+        samples: Sequence[Sample] = (),
+        before: str = UNKNOWN,
+    ) -> Block:
+        """Continue the log with committed entries. samples: of the ledger after some of them. before: the link of the
+        log before them.
+        """
+        data = msgspec.msgpack.encode(([(entry.index, entry.term, entry.payload) for entry in entries], samples))
+        first, last, time_ns, after = entries[0].index, entries[-1].index, self.clock_ns(), link(before, entries)
+        prefix = self.log(cluster_id, founding_id).prefix(first, last, time_ns, before=before, after=after)
+        name = self.objects.put_record(prefix, self.objects.keys.pack(data))
+        return Block(first, last, time_ns, name, before, after)
 
     def entries(self, recipe: Recipe) -> Iterator[Entry]:
-        """The entries that the recipe applies, in order."""
-        index = recipe.first
-        blocks = iter([block for block in recipe.blocks if block.first <= recipe.index])
+        """The entries that the recipe applies, in order. Raises CorruptionError, also if they are not of one log."""
+        index, known = recipe.first - 1, UNKNOWN
+        for block, entries in self._read_along(recipe):
+            start, stop = index + 1 - block.first, recipe.index + 1 - block.first
+            if not may_be_same(known, link(block.before, entries[:start])):
+                raise _forked(index, block.name)
+            for at, entry in enumerate(entries[start:stop], start):
+                state = recipe.states.get(entry.index - 1)
+                if state is not None and not may_be_same(state.link, link(block.before, entries[:at])):
+                    raise _forked(state.index, state.name)
+                yield entry
+            index, known = block.last, link(block.before, entries)
+        assert index >= recipe.index, (index, recipe.index)
+
+    def _read_along(self, recipe: Recipe) -> Iterator[tuple[Block, list[Entry]]]:
+        """Blocks that continue one another up to the recipe's last entry. Spares take the place of damaged ones."""
+        index, blocks, spares = recipe.first - 1, iter(recipe.blocks), recipe.spares
         # There may be one for each second of days, and a store far away takes longer to answer than a node to apply it.
-        while some := list(islice(blocks, _READ_AT_ONCE)):
-            for entry in chain.from_iterable(entries for entries, _ in side_by_side(self.read, some)):
-                if entry.index == index <= recipe.index:
-                    yield entry
-                    index += 1
-        assert index == recipe.index + 1, (index, recipe.index)
+        while index < recipe.index:
+            some = [block for block in islice(blocks, _READ_AT_ONCE) if block.first <= recipe.index]
+            assert some, (index, recipe.index)
+            for block, found in zip(some, side_by_side(self._try_entries, some), strict=True):
+                if isinstance(found, CorruptionError):
+                    spares = [spare for spare in spares if spare != block]
+                    others = continuing(spares, index)
+                    if not others or others[-1].last < recipe.index:
+                        raise CorruptionError(
+                            f"{found}. A running cluster repairs that by itself. Otherwise restore from another copy "
+                            f"of the backup, or go without the later entries: --to-index {index}"
+                        ) from found
+                    blocks = iter(others)
+                    break
+                yield block, found
+                if (index := block.last) >= recipe.index:
+                    return
+
+    def _try_entries(self, block: Block) -> list[Entry] | CorruptionError:
+        try:
+            return self.read(block)[0]
+        except CorruptionError as error:
+            return error
 
     def read(self, block: Block) -> tuple[list[Entry], list[Sample]]:
         """Raises CorruptionError, StorageError."""
-        data = self._objects.keys.unpack(block.name, self._objects.record(block.name))
+        data = self.objects.keys.unpack(block.name, self.objects.record(block.name))
         entries, samples = _decode_block(data)
         return [Entry(*entry) for entry in entries], samples
 
@@ -269,99 +190,122 @@ class Backups:
 
     def add(self, state: SavedState) -> None:
         """Call this when everything that belongs to the state is stored: from now on it counts."""
-        self._objects.put_record(f"{_STATES}/", msgspec.json.encode(state))
+        self.objects.put_record(state.prefix, msgspec.json.encode(state))
 
     def note_verified(self, history: History, index: int) -> None:
-        """Remember that the books up to that entry were rebuilt just now."""
+        """Remember that the ledger up to that entry was rebuilt just now."""
         self.store.put_new(f"{_verified(history)}/{self.clock_ns():020d}-{index}", b"")
 
     def verified_ns(self, history: History) -> int:
-        """When the books were rebuilt last; 0 for never."""
-        return max((int(name.partition("-")[0]) for name in self.store.list(_verified(history))), default=0)
+        """When the ledger was rebuilt last; 0 for never."""
+        found = map(_VERIFIED.fullmatch, self.store.list(_verified(history)))
+        return max((int(name[1]) for name in found if name is not None), default=0)
 
     def states(self) -> list[SavedState]:
-        """Those of all clusters, in the order in which they were taken. Raises CorruptionError, FormatVersionError."""
-        names = [f"{_STATES}/{name}" for name in self.store.list(_STATES)]
-        found = [state for state in side_by_side(self._try_read, names) if state is not None]
-        return sorted(found, key=lambda state: (state.taken_ns, state.index))
+        """Those of all clusters that can be read, in the order in which they were taken. Raises FormatVersionError."""
+        names = [name for name, _ in listed(self.store, STATES) if _STATE.fullmatch(name) or _OLD_STATE.fullmatch(name)]
+        return sorted(self._read_states(names), key=lambda state: (state.taken_ns, state.index))
+
+    def newest_states(self, cluster_id: str, founding_id: int, count: int | None = _NEWEST_STATES) -> list[SavedState]:
+        """Of format 2, newest first. count: None for all."""
+        prefix = states_prefix(cluster_id, founding_id)
+        names = (name for name, _ in listed(self.store, STATES, prefix, page=count or PAGE))
+        own = filter(_STATE.fullmatch, takewhile(lambda name: name.startswith(prefix), names))
+        return self._read_states(list(islice(own, count)))
+
+    def _read_states(self, names: Sequence[str]) -> list[SavedState]:
+        return [state for state in side_by_side(self._try_read, [f"{STATES}/{name}" for name in names]) if state]
 
     def _try_read(self, name: str) -> SavedState | None:
-        """None if the state has expired since it was listed."""
+        """None if the state is damaged, or has expired since it was listed."""
         try:
-            data = self._objects.record(name)
+            data = self.objects.record(name)
         except CorruptionError as error:
-            if not self.store.has(name):
-                return None
-            raise CorruptionError(
-                f"{error}. Move it away, and what the other states lead to can be restored"
-            ) from error
+            if self.store.has(name):
+                self.damage[name] = str(error)
+            return None
         version = msgspec.json.decode(data, type=dict[str, object])["version"]
-        if version != FORMAT_VERSION:
+        if version not in (1, FORMAT_VERSION):
             raise FormatVersionError(
-                f"{name}: format version {version} found, {FORMAT_VERSION} expected. Use the release that wrote it, or "
-                "a newer one"
+                f"{name}: format version {version} found, at most {FORMAT_VERSION} expected. Use the release that "
+                "wrote it, or a newer one"
             )
         return msgspec.json.decode(data, type=SavedState)
 
-    def histories(self) -> list[History]:
-        """Of each cluster and founding, in the order of their last states. Raises like `states`."""
-        found: dict[tuple[str, int], list[SavedState]] = {}
-        for state in self.states():
-            key = state.cluster_id, state.founding_id
-            found[key] = [*found.pop(key, []), state]
-        return [
-            History(
-                *key,
-                sorted(states, key=lambda state: state.index),
-                self.blocks(*key),
-                Succession(self.store, *key).heir(),
-            )
-            for key, states in found.items()
-        ]
+    # ---- foundings
 
-    def history(self, cluster_id: str, founding_id: int | None = None) -> History:
-        """That of one founding of the cluster: the given one, or that which goes on with the books.
+    def histories(self, cluster_id: str | None = None, *, is_whole: bool = True) -> list[History]:
+        """Of each founding of all clusters or of one, the most recently active last.
 
-        Raises Rejected if there is none.
+        is_whole: False loads only what the newest ledger of each needs, at a cost that does not grow with its age.
+        Raises FormatVersionError; CorruptionError if there are states, but none can be read.
         """
-        histories = self.histories()
-        found = [history for history in histories if history.cluster_id == cluster_id]
+        found: dict[tuple[str, int], list[SavedState]] = {key: [] for key in self._foundings()}
+        # States of format 1 do not say in their names whose they are.
+        names = takewhile(lambda name: name < "v", (name for name, _ in listed(self.store, STATES, page=8)))
+        for state in self._read_states([name for name in names if _OLD_STATE.fullmatch(name)]):
+            found.setdefault((state.cluster_id, state.founding_id), []).append(state)
+        if not found and self.damage:
+            raise CorruptionError(self.damage[min(self.damage)])
+        keys = [key for key in found if cluster_id in (None, key[0])]
+        histories = [self._history(*key, found[key], self._heir(*key, keys), is_whole=is_whole) for key in keys]
+        return sorted(histories, key=lambda history: history.last_ns)
+
+    def history(self, cluster_id: str, founding_id: int | None = None, *, is_whole: bool = True) -> History:
+        """That of one founding of the cluster: the given one, or the one that had the live ledger last.
+
+        Raises Rejected if there is none, or the choice is not clear.
+        """
+        found = self.histories(cluster_id, is_whole=is_whole)
         if founding_id is None and found:
             return current(found)
         for history in found:
             if history.founding_id == founding_id:
                 return history
-        others = ", ".join(f"{history.cluster_id} (founding {history.founding_id:x})" for history in histories)
-        raise Rejected(f"there is no such backup of cluster {cluster_id} there, only of: {others or 'nothing'}")
+        others = [f"{one.cluster_id} (bootstrap id {one.founding_id:x})" for one in self.histories(is_whole=False)]
+        raise Rejected(
+            f"there is no such backup of cluster {cluster_id} there, only of: {', '.join(others) or 'nothing'}"
+        )
+
+    def _foundings(self) -> Iterator[tuple[str, int]]:
+        """Those with states of format 2: one request for each."""
+        after = "v"
+        while name := next(
+            filter(None, (_STATE.fullmatch(name) for name, _ in listed(self.store, STATES, after, 8))), None
+        ):
+            yield name[1], int(name[2], 16)
+            after = f"v.{name[1]}.{name[2]}.~"
+
+    def _heir(self, cluster_id: str, founding_id: int, here: Sequence[tuple[str, int]]) -> int:
+        """The next of its successors that is backed up here, or else the last."""
+        try:
+            _, *later = line_of(self.store, cluster_id, founding_id)
+        except CorruptionError as error:
+            self.damage[f"end-{cluster_id}-{founding_id:x}"] = str(error)
+            return DAMAGED_HEIR
+        return next((heir for heir in later if (cluster_id, heir) in here), later[-1] if later else 0)
+
+    def _history(
+        self, cluster_id: str, founding_id: int, old: Sequence[SavedState], heir: int, *, is_whole: bool
+    ) -> History:
+        """old: its states of format 1."""
+        new = self.newest_states(cluster_id, founding_id, None if is_whole else _NEWEST_STATES)
+        if not new and not is_whole:
+            new = self.newest_states(cluster_id, founding_id, None)
+        states = sorted([*old, *new], key=lambda state: (state.index, state.taken_ns))
+        start = 0 if is_whole else max((state.start for state in states), default=0)
+        prefix = f"{STATES}/{states_prefix(cluster_id, founding_id)}"
+        damage = [self.damage[name] for name in sorted(self.damage) if name.startswith(prefix)]
+        whole = None if is_whole else partial(self._history, cluster_id, founding_id, old, heir, is_whole=True)
+        blocks = self.log(cluster_id, founding_id).since(start)
+        return History(cluster_id, founding_id, states, blocks, heir, damage, whole)
 
 
-def current(histories: Sequence[History]) -> History:
-    """Of one cluster: the last one, or its heir if that is backed up here too. A cluster that was replaced may go on
-    backing up its closed books.
-    """
-    last, others = histories[-1], {history.founding_id: history for history in histories}
-    for _ in histories:
-        last = others.get(last.heir, last) if last.heir else last
-    return last
-
-
-def continuing(blocks: Iterable[Block], index: int) -> list[Block]:
-    """The fewest blocks that continue the log after that entry, as far as it goes without a gap. blocks: by first."""
-    chain: list[Block] = []
-    longest: Block | None = None
-    for block in blocks:
-        if block.first > index + 1 and longest is not None:
-            chain.append(longest)
-            index, longest = longest.last, None
-        if block.first > index + 1:
-            break
-        if block.last > (index if longest is None else longest.last):
-            longest = block
-    return chain if longest is None else [*chain, longest]
-
-
-def log_folder(cluster_id: str, founding_id: int) -> str:
-    return f"log-{cluster_id}-{founding_id:x}"
+def _forked(index: int, name: str) -> CorruptionError:
+    return CorruptionError(
+        f"the backup has two different logs at entry {index:,} ({name}): two clusters have run on copies of the same "
+        "disks. Stop the wrong one, and the other repairs its backup. Without it, restore an earlier entry: --to-index"
+    )
 
 
 def _verified(history: History) -> str:
@@ -377,11 +321,11 @@ def snapshot_index(name: str) -> int:
     return int(name.rpartition("/")[2].partition("-")[0])
 
 
-def _place(cluster_id: str, founding_id: int, name: str, digest: str) -> str:
+def place(cluster_id: str, founding_id: int, name: str, digest: str) -> str:
     """Where a file of the data directory is stored."""
     folder, _, rest = name.partition("/")
     if folder != SNAPSHOTS:
-        return f"{_HISTORY}/{digest}"
+        return f"{HISTORY}/{digest}"
     return f"{snapshots_folder(cluster_id, founding_id)}/{rest.removesuffix('.snap')}-{digest}"
 
 
@@ -394,17 +338,9 @@ def open_to_write(url: str, key: Path | None, outside: Outside = REAL) -> Backup
     """The same, to add to them. Raises ConfigError also if the store replaces objects, the key file only reads, or
     what is there has other keys.
     """
-    keys = Keys.load(key)
-    if key is not None and keys.recipient is None:
+    backups = open_backups(url, key, outside)
+    if key is not None and backups.objects.keys.recipient is None:
         raise ConfigError(f"{key} is the key file that reads backups. They are written with the other one, backup.key")
-    backups = Backups(outside.open_store(url), keys, clock_ns=outside.clock_ns)
     check_put_new(backups.store)
-    # Sealed files are stored once, for the first key: with two, neither identity could restore.
-    own = str(keys.recipient or "no key").encode()
-    if not backups.store.put_new(_KEY, own) and (found := backups.store.get(_KEY) or b"") != own:
-        raise ConfigError(
-            f"the backups in {url} are encrypted for {found.decode(errors='replace')} ({_KEY} says so), and this one "
-            f"would be for {own.decode()}. Name their key file under [backup] in the cluster file, or use another "
-            f"place. If nothing has been backed up there yet, or {_KEY} is damaged, remove it"
-        )
+    backups.bind_key()
     return backups

@@ -4,18 +4,28 @@ Safe beside a node that ships, and if it is killed half way: the next run finds 
 than the newest snapshot of the time before which everything goes. Sealed history stays: all books need all of it.
 """
 
+from bisect import bisect_left
+from collections.abc import Collection
 from typing import Final
 
-from raftpay.recovery.backups import Backups, History, continuing, current, snapshot_index, snapshots_folder
+from raftpay.recovery.backups import Backups, History, snapshot_index, snapshots_folder
+from raftpay.recovery.blocks import continuing
 from raftpay.recovery.store import left_over
+from raftpay.recovery.threads import side_by_side
+from raftpay.recovery.timelines import STATES, current
 
 _DAY_NS: Final = 86_400 * 10**9
 
 
 def expire(backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int) -> None:
     """Remove what `obsolete` finds. Raises StorageError."""
-    for name in obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns):
-        backups.store.remove(name)
+    remove(backups, obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns))
+
+
+def remove(backups: Backups, names: Collection[str]) -> None:
+    """States first: what no state needs may go in any order. Raises StorageError."""
+    side_by_side(backups.store.remove, [name for name in names if name.startswith(STATES)])
+    side_by_side(backups.store.remove, [name for name in names if not name.startswith(STATES)])
 
 
 def obsolete(backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int) -> dict[str, int]:
@@ -23,7 +33,7 @@ def obsolete(backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int) 
 
     In the order in which to remove them: what is left at any moment can be restored.
     """
-    histories = [history for history in backups.histories() if history.cluster_id == cluster_id]
+    histories = [history for history in backups.histories(cluster_id) if history.states]
     if not histories:
         return {}
     # If the backup stands still, or this clock is ahead, the last ones must not go.
@@ -38,17 +48,29 @@ def obsolete(backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int) 
 
 def _base(history: History, oldest_ns: int) -> int:
     """The snapshot with which the books of that time begin, and all later states too. 0: the beginning of the log."""
-    begun = [(state.taken_ns, 0 if state.snapshot is None else state.snapshot.index) for state in history.states]
+    begun = [(state.taken_ns, state.start) for state in history.states]
     earlier = max((index for taken_ns, index in begun if taken_ns <= oldest_ns), default=0)
     return min([earlier, *(index for taken_ns, index in begun if taken_ns > oldest_ns)])
 
 
 def _before(backups: Backups, history: History, base: int) -> dict[str, int]:
     """What restoring to that entry or a later one does not need."""
-    states = [state.name for state in history.states if (0 if state.snapshot is None else state.snapshot.index) < base]
+    states = [state.name for state in history.states if state.start < base]
     needed = continuing(history.blocks, base)
     end, names = needed[-1].last if needed else base, {block.name for block in needed}
-    log = [block.name for block in history.blocks if block.last <= end and block.name not in names]
+    # A later block of the same entries may be the repair of a damaged one, so a block goes only for a younger one.
+    times = {block.last: block.time_ns for block in needed}
+    lasts = sorted(times)
+    log = [
+        block.name
+        for block in history.blocks
+        if block.last <= base
+        or (
+            block.last <= end
+            and block.name not in names
+            and block.time_ns <= times[lasts[bisect_left(lasts, block.last)]]
+        )
+    ]
     sizes = backups.sizes(history)
     folder = snapshots_folder(history.cluster_id, history.founding_id)
     snapshots = [name for name in sizes if name.startswith(f"{folder}/") and snapshot_index(name) < base]

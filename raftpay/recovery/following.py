@@ -7,12 +7,12 @@ whoever leads.
 
 import asyncio
 import logging
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
 from raftpay.config import StandbyConfig
 from raftpay.errors import (
+    CorruptionError,
     LeadershipLostError,
     NotCommitted,
     NotLeaderError,
@@ -24,10 +24,12 @@ from raftpay.errors import (
 from raftpay.log import log_line
 from raftpay.operations import FollowingInfo
 from raftpay.raft.entries import REGULAR
-from raftpay.recovery.backups import Backups, Block, Sample, continuing, open_backups
-from raftpay.recovery.heirs import Succession
+from raftpay.recovery.backups import Backups, Sample, open_backups
+from raftpay.recovery.blocks import PAGE, UNKNOWN, Block, continuing, link, may_be_same
+from raftpay.recovery.heirs import Succession, line_of
+from raftpay.recovery.inheriting import lease_of, replaced
+from raftpay.recovery.lanes import Lane, rest
 from raftpay.recovery.outside import Outside
-from raftpay.recovery.shipping import Lane, rest
 from raftpay.replica.epochs import encode_followed, is_known
 from raftpay.replica.replica import Replica
 from raftpay.storage.journal import Entry
@@ -42,14 +44,6 @@ _SILENCE_S_MAX: Final = 60.0
 _CLOSING_S_MAX: Final = 3.0
 # Proposed before the event loop has another turn.
 _TURN_ENTRIES: Final = 32
-_NO_OTHER_HEIR: Final = (
-    "This standby is the heir, so no other one can take over. Stop it; once the first cluster is gone or has backed up "
-    "its last entry, restore without [standby] and with another target in [backup], and run `raftpay open`"
-)
-
-
-class _GapError(StorageError):
-    """The backup lacks an entry, and has later ones: only its snapshots lead there."""
 
 
 class Following:
@@ -58,21 +52,23 @@ class Following:
     _time_ns: when the newest block was backed up that is in the books; 0 while that is not known.
     _complete_s: at that moment the books had everything that was backed up.
     _claimed_s: since then this cluster is the heir of the other one; None if this node does not know that.
-    _problem: why it does not go on, or "". _has_gap: because the log in the backup does not go on.
+    _problem: why it does not go on, or "". _damaged: the names of blocks that could not be read.
+    _link: an index, and the link of the other log after it.
     """
 
     def __init__(self, replica: Replica, cluster_id: str, config: StandbyConfig, outside: Outside) -> None:
         self._replica, self._cluster_id, self._config, self._outside = replica, cluster_id, config, outside
         self._now_s = asyncio.get_running_loop().time
-        self._time_ns, self._problem, self._has_gap = 0, "", False
-        self._complete_s, self._lease_s = 0.0, 0.0
+        self._time_ns, self._problem, self._complete_s = 0, "", 0.0
+        self._damaged: set[str] = set()
+        self._link = 0, UNKNOWN
         self._claimed_s: float | None = None
         self._backups: Backups | None = None
         self._lane = Lane(replica, outside.threads)
-        self._task: asyncio.Task[None] | None = None
+        self._has_stopped = False
 
     def start(self) -> None:
-        self._task = asyncio.create_task(self._run())
+        self._lane.begin(self._run())
 
     @property
     def info(self) -> FollowingInfo | None:
@@ -81,21 +77,16 @@ class Following:
             return None
         problem, age_s = self._problem, self._age_s()
         if not problem and self._time_ns and age_s > _SILENCE_S_MAX:
-            problem = f"nothing has been backed up for {age_s:.0f} s: does the first cluster run, and make its backup?"
+            problem = f"nothing has been backed up for {age_s:.0f} s: is the first cluster running, and its backup?"
         return FollowingInfo(self._config.source, self._replica.machine.epoch.index, self._time_ns, problem)
 
     def _has_taken_over(self) -> bool:
-        """Also if another has since. An empty disk has open books too, until it gets those of the others."""
+        """Also if another has since; a copy never follows. An empty disk has open books too, until it is filled."""
         epoch = self._replica.machine.epoch
-        return epoch.heir != 0 or (epoch.is_open and epoch.origin is not None)
+        return epoch.is_copy or epoch.heir != 0 or (epoch.is_open and epoch.origin is not None)
 
     async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            with suppress(asyncio.CancelledError):
-                await self._task
-        # The source may hang for ever, and the node must end all the same.
-        self._lane.leave()
+        await self._lane.stop()
 
     async def take_over(self, *, accepts_loss: bool) -> None:
         """Make this cluster the heir of the other one, whose books are closed then. Returns once these books may be
@@ -105,129 +96,166 @@ class Following:
         there is another heir.
         """
         epoch, own = self._replica.machine.epoch, self._replica.raft.founding_id
-        if self._has_taken_over() or (epoch.origin is not None and epoch.origin.heir == own):
+        if self._has_taken_over():
             return
-        if self._task is not None and self._task.done():
+        has_all = epoch.origin is not None and epoch.origin.heir == own
+        if self._has_stopped and not has_all:
             raise Rejected(f"this standby has stopped following: {self._problem}")
+        # Once claimed, there is no way back, whatever has happened to this standby since.
+        objection = self._objection(accepts_loss=accepts_loss)
+        claim = partial(self._claim, epoch.origin_id, own, is_ready=not objection)
+        try:
+            heir, lease_s = await self._lane.run(claim)
+        except StorageError as error:
+            if has_all:
+                return
+            raise OutcomeUnknown(f"the other cluster may have been told to close its ledger: {error}") from error
+        if heir not in (0, own):
+            raise Rejected(f"{replaced(heir)}. If it never opened its ledger, {_by_restore(heir)}")
+        if has_all:
+            return
+        if not heir:
+            raise NotCommitted(objection)
         if self._claimed_s is None:
-            # Once claimed, there is no way back, whatever has happened to this standby since.
-            objection = self._objection(accepts_loss=accepts_loss)
-            claim = partial(self._claim, epoch.origin_id, own, is_ready=not objection)
-            try:
-                heir, self._lease_s = await self._lane.run(claim)
-            except StorageError as error:
-                raise OutcomeUnknown(f"the other cluster may have been told to close its books: {error}") from error
-            if not heir:
-                raise NotCommitted(objection)
-            if heir != own:
-                raise Rejected(
-                    f"another cluster, founding {heir:x}, goes on with these books already. Restore this standby anew, "
-                    "from the backup of that one. If that one is gone and never opened its books, restore without "
-                    "[standby], and run `raftpay open`"
-                )
             self._claimed_s = self._now_s()
         # Event loops read the clock once a turn, so a lease may end a moment late.
-        if accepts_loss and self._complete_s > self._claimed_s + self._lease_s + _CLOSING_S_MAX:
+        if accepts_loss and self._complete_s > self._claimed_s + lease_s + _CLOSING_S_MAX:
             return
         why = self._problem or "its last entries have not arrived yet"
-        raise OutcomeUnknown(f"the other cluster was told to close its books, and {why}")
+        raise OutcomeUnknown(f"the other cluster was told to close its ledger, and {why}")
 
     def _objection(self, *, accepts_loss: bool) -> str:
         """Why this standby must not take over now, or ""."""
         age_s = self._age_s()
-        if self._has_gap:
-            return f"this standby lacks payments that are in the backup: {self._problem}"
         if self._problem:
-            return f"this standby could close the other cluster's books, but not open its own: {self._problem}"
+            return f"this standby could close the other cluster's ledger, but not open its own: {self._problem}"
+        if not self._complete_s:
+            return "this standby has only just begun to follow"
         if accepts_loss or age_s <= _AGE_S_MAX:
             return ""
-        why = f"it is {age_s:.0f} s behind" if self._time_ns else "it has just begun to follow"
-        return f"this standby is not close enough to take over without a long pause: {why}"
+        return f"this standby is {age_s:.0f} s behind, too far to take over without a long pause"
 
     def _age_s(self) -> float:
         return (self._outside.clock_ns() - self._time_ns) / 1e9
 
     def _open(self) -> Backups:
-        return open_backups(self._config.source, self._config.key, self._outside)
+        if self._backups is None:
+            self._backups = open_backups(self._config.source, self._config.key, self._outside)
+        return self._backups
 
     def _claim(self, founding_id: int, own: int, *, is_ready: bool) -> tuple[int, float]:
-        """The heir of the other cluster, this one if there was none and it is ready; and the longest lease of its
+        """The last heir of the other cluster, this one if there was none and it is ready; and the longest lease of its
         leaders.
         """
-        succession = Succession(self._open().store, self._cluster_id, founding_id)
-        if is_ready:
-            succession.claim(own)
-        return succession.heir(), succession.lease_s()
+        backups = self._open()
+        if is_ready and self._claimed_s is None:
+            Succession(backups.store, self._cluster_id, founding_id).claim(own)
+        _, *heirs = line_of(backups.store, self._cluster_id, founding_id)
+        return heirs[-1] if heirs else 0, lease_of(backups, self._cluster_id, founding_id)
 
     async def _run(self) -> None:
         try:
             while not self._has_taken_over():
                 await self._try_catch_up()
-                await rest(_INTERVAL_S, lambda: self._claimed_s is not None)
+                await rest(_INTERVAL_S, self._is_awaited)
         except WrongBooksError as error:
             self._problem = str(error)
             log_line(logger, logging.ERROR, "the standby has stopped following", error=str(error))
         except Exception as error:
             # A bug of ours: the books stay as they are, and `status` warns.
-            self._problem = f"this node has given it up: {error!r}. Restart it"
+            self._problem = f"an internal error, {error!r}. Restart this node"
             logger.error("the standby has stopped following", exc_info=error)
+        self._has_stopped = True
+
+    def _is_awaited(self) -> bool:
+        is_new = not self._complete_s and self._replica.raft.is_ready
+        return not self._problem and (is_new or self._claimed_s is not None)
 
     async def _try_catch_up(self) -> None:
         started_s = self._now_s()
         try:
             if self._replica.raft.role == "leader":
                 await self._catch_up()
-                self._complete_s = started_s
-            self._problem, self._has_gap = "", False
+            self._problem, self._complete_s = "", started_s if self._replica.raft.role == "leader" else 0.0
         except WrongBooksError:
             raise
         except (NotLeaderError, LeadershipLostError):
             # The next leader goes on.
-            self._problem, self._has_gap = "", False
+            self._problem, self._complete_s = "", 0.0
         except StorageError as error:
             if not self._problem:
                 source = self._config.source
                 log_line(logger, logging.WARNING, "the standby does not follow", source=source, error=str(error))
-            self._problem, self._has_gap = str(error), isinstance(error, _GapError)
-            if self._has_gap:
-                # Once it is the heir, there is nothing more to come.
-                self._complete_s = started_s
+            self._problem = str(error)
 
     async def _catch_up(self) -> None:
         """Apply everything that has been backed up."""
-        if self._backups is None:
-            self._backups = await self._lane.run(self._open)
-        for block in await self._lane.run(partial(self._blocks, self._backups)):
-            entries, samples = await self._lane.run(partial(self._backups.read, block))
-            await self._log([entry for entry in entries if entry.index > self._replica.machine.epoch.index])
-            self._compare(samples)
-            self._time_ns = block.time_ns
+        is_all = False
+        while not is_all:
+            blocks, is_all = await self._lane.run(self._blocks)
+            for block in blocks:
+                if block.last > self._replica.machine.epoch.index:
+                    await self._apply(block)
+                self._time_ns = block.time_ns
+
+    async def _apply(self, block: Block) -> None:
+        try:
+            entries, samples = await self._lane.run(lambda: self._open().read(block))
+        except CorruptionError:
+            self._damaged.add(block.name)
+            raise
+        index = self._replica.machine.epoch.index
+        start = index + 1 - block.first
+        if self._link[0] == index and not may_be_same(self._link[1], link(block.before, entries[:start])):
+            raise WrongBooksError(
+                f"the backup has two different logs at entry {index:,}: two clusters run on copies of the same disks. "
+                "Stop the wrong one, and restore this standby anew"
+            )
+        await self._log(entries[start:])
+        self._link = block.last, link(block.before, entries)
+        self._compare(samples)
 
     def _compare(self, samples: list[Sample]) -> None:
         """Compare the books with those of the other cluster, a part for each second."""
         own = dict(self._replica.machine.samples)
         if wrong := [index for index, digest in samples if own.get(index, digest) != digest]:
             raise WrongBooksError(
-                f"after log entry {wrong[0]:,} these books are not those of the cluster that they follow. Run `raftpay "
-                "check --deep` on both, and restore this standby anew"
+                f"after log entry {wrong[0]:,} this ledger differs from that of the cluster that it follows. Run "
+                "`raftpay check --deep` on both, and restore this standby anew"
             )
 
-    def _blocks(self, backups: Backups) -> list[Block]:
-        """Those that continue the books, or the last one if none does: it says how old they are."""
-        epoch = self._replica.machine.epoch
+    def _blocks(self) -> tuple[list[Block], bool]:
+        """The next blocks that continue the books, or the last one if none does: it says how old they are. And whether
+        there are no more.
+        """
+        epoch, backups = self._replica.machine.epoch, self._open()
         if epoch.origin is None:
-            raise StorageError("these books began empty, and follow no other: a standby begins with `raftpay restore`")
-        later = backups.blocks(self._cluster_id, epoch.origin_id, after=epoch.index)
-        found = continuing(later, epoch.index)
-        # Listing all of them takes long. Once this cluster is the heir, nothing may be left out.
-        if not found and (later or self._claimed_s is not None or not self._time_ns):
-            # Two nodes may have shipped different blocks: an earlier one may reach far enough.
-            blocks = backups.blocks(self._cluster_id, epoch.origin_id)
-            found = continuing(blocks, epoch.index) or blocks[-1:]
-            if found and found[0].first > epoch.index + 1:
-                advice = "Restore this standby anew" if self._claimed_s is None else _NO_OTHER_HEIR
-                raise _GapError(f"log entry {epoch.index + 1:,} is in no backup, but later ones are. {advice}")
-        return found
+            raise StorageError("this ledger began empty, and follows no other: a standby begins with `raftpay restore`")
+        log = backups.log(self._cluster_id, epoch.origin_id)
+        # A node of the previous release may have taken over the shipping. An heir must leave nothing out.
+        is_chained = self._claimed_s is None and self._age_s() <= _AGE_S_MAX
+        blocks = log.since(epoch.index, PAGE, is_chained=is_chained)
+        if len(blocks) >= PAGE and not continuing(blocks, epoch.index):
+            blocks = log.since(epoch.index)
+        whole = [block for block in blocks if block.name not in self._damaged]
+        if found := continuing(whole, epoch.index) or continuing(blocks, epoch.index):
+            return found, len(blocks) < PAGE and found[-1].last >= max(block.last for block in blocks)
+        if any(block.last > epoch.index for block in blocks):
+            own = self._replica.raft.founding_id
+            is_heir = Succession(backups.store, self._cluster_id, epoch.origin_id).heir() == own
+            advice = (
+                f"this standby cannot open, and no other one can: {_by_restore(own)}"
+                if is_heir
+                else "restore this standby anew"
+            )
+            raise StorageError(
+                f"log entry {epoch.index + 1:,} is not in the backup, but later ones are. If the first cluster does "
+                f"not repair that within a minute, {advice}"
+            )
+        last = blocks[-1] if blocks else log.head(epoch.index)
+        if last is None and not backups.newest_states(self._cluster_id, epoch.origin_id, 1):
+            raise StorageError("the source has no backup of the first cluster. Is it the right one, and mounted?")
+        return [] if last is None else [last], True
 
     async def _log(self, entries: list[Entry]) -> None:
         """Returns once they are applied."""
@@ -250,3 +278,11 @@ class Following:
             raise StorageError(f"{what} was written by a newer release: upgrade all nodes of this standby")
         if len(encode_followed(entry.index, entry.payload)) > raft.options.entry_bytes_max:
             raise StorageError(f"{what} is too long: set message_bytes_max as in that cluster's file")
+
+
+def _by_restore(heir: int) -> str:
+    """How to go on if the successor that is named cannot."""
+    return (
+        "stop its nodes for good, restore without [standby] and with the first cluster's target in [backup], and run "
+        f"`raftpay open --replace {heir:x}`"
+    )

@@ -1,17 +1,20 @@
-"""Which cluster goes on with the books of another: one at most, because only one can create the object that names the
-heir. It lies in the backup of the other cluster.
+"""Which cluster takes over from another: one at most, because only one can create the object that names the successor.
+
+end-CLUSTER-FOUNDING/heir       the founding of the successor
+end-CLUSTER-FOUNDING/lease-N    its leaders watch this folder, and stop N seconds after their last look; 0: never
 """
 
+import re
 from typing import Final
 from zlib import crc32
 
-from raftpay.errors import CorruptionError
+from raftpay.errors import CorruptionError, StorageError
 from raftpay.recovery.store import Store
 
-# In the names of objects.
-_LEASE: Final = "lease-"
+_HEIR: Final = "heir"
+_LEASE: Final = re.compile(r"lease-([0-9]+(\.[0-9]+)?)")
 # Monotonic clocks of different machines.
-_CLOCK_RATE_MAX: Final = 1.05
+CLOCK_RATE_MAX: Final = 1.05
 
 
 class Succession:
@@ -22,29 +25,47 @@ class Succession:
 
     def claim(self, heir: int) -> None:
         """Make the cluster of that founding the heir if there is none."""
-        self._store.put_new(f"{self._folder}/heir", _checked(f"{heir:x}".encode()))
+        self._store.put_new(f"{self._folder}/{_HEIR}", _checked(f"{heir:x}".encode()))
 
     def heir(self) -> int:
         """0 for none. Raises CorruptionError if there is one whose name cannot be read."""
-        found = self._store.get(f"{self._folder}/heir")
+        found = self._store.get(f"{self._folder}/{_HEIR}")
         if found is None:
             return 0
         name = found.partition(b" ")[0]
         if found != _checked(name):
             raise CorruptionError(
-                f"{self._folder}/heir in the backup is damaged: it names the cluster that has taken over these books. "
-                "Stop their old nodes for good, then remove it, and restore with --founding"
+                f"{self._folder}/{_HEIR} in the backup is damaged: it names the cluster that has taken over this "
+                "ledger. Use that cluster or its backup (`raftpay backup list`). Remove the object only if all nodes "
+                "of both clusters are stopped for good"
             )
         return int(name, 16)
 
-    def promise(self, lease_s: float) -> None:
-        """Tell any heir how long a leader may go on without looking."""
-        self._store.put_new(f"{self._folder}/{_LEASE}{lease_s:g}", b"")
+    def watch(self, lease_s: float) -> int:
+        """The heir, like `heir`, but 0 only on positive evidence: the target shows this lease, and no heir beside it.
 
-    def lease_s(self) -> float:
-        """The longest one promised, by any clock; 0 for none."""
-        names = self._store.list(self._folder, after=_LEASE)
-        return _CLOCK_RATE_MAX * max((float(name.removeprefix(_LEASE)) for name in names), default=0.0)
+        So whoever claims later finds the lease. One that has vanished is written again.
+        """
+        lease = f"lease-{lease_s:g}"
+        if lease not in (names := self._store.list(self._folder)):
+            self._store.put_new(f"{self._folder}/{lease}", b"")
+            names = self._store.list(self._folder)
+        heir = self.heir()
+        if not heir and (_HEIR in names or lease not in names):
+            raise StorageError(f"the backup target gives contradictory answers about {self._folder}")
+        return heir
+
+    def leases_s(self) -> list[float]:
+        """Those of all leaders that have watched; none if no leader has."""
+        return [float(found[1]) for found in map(_LEASE.fullmatch, self._store.list(self._folder)) if found]
+
+
+def line_of(store: Store, cluster_id: str, founding_id: int) -> list[int]:
+    """That founding, its heir, the heir of that one, and so on. Raises like `Succession.heir`."""
+    line = [founding_id]
+    while (heir := Succession(store, cluster_id, line[-1]).heir()) and heir not in line:
+        line.append(heir)
+    return line
 
 
 def _checked(name: bytes) -> bytes:

@@ -2,6 +2,7 @@
 
 Every name ends with the SHA-256 of the content, so damage and mix-ups are noticed. Files come in pieces of limited
 size, because they may be larger than memory and than a request to a store. Records carry a signature of their name.
+A piece begins with a hash of the rest as it is stored, so that a node, which cannot decrypt it, can check it.
 """
 
 import hashlib
@@ -16,6 +17,9 @@ PIECE_BYTES: Final = 8 << 20
 _COUNT_BYTES: Final = 4
 _HASH_BYTES: Final = 32
 _HEX: Final = 2 * _HASH_BYTES
+# Then the hash. Pieces of format 1 have neither, and begin as age or zstd do.
+_MARK: Final = b"raftpay2"
+_PACKED: Final = (b"age-encryption.org/", b"\x28\xb5\x2f\xfd")
 
 
 class Objects:
@@ -34,23 +38,34 @@ class Objects:
         for piece in _pieces(_checked(parts, name[-_HEX:], f"{what} was not backed up: it")):
             if last:
                 digest = hashlib.sha256(last)
-                self.store.put_new(f"{name}.{digest.hexdigest()}", self.keys.pack(last))
+                self.store.put_new(f"{name}.{digest.hexdigest()}", _wrapped(self.keys.pack(last)))
                 earlier += digest.digest()
             last = piece
         count = len(earlier) // _HASH_BYTES
-        self.store.put_new(name, count.to_bytes(_COUNT_BYTES) + earlier + self.keys.pack(last))
+        self.store.put_new(name, _wrapped(count.to_bytes(_COUNT_BYTES) + earlier + self.keys.pack(last)))
 
     def file(self, name: str) -> Iterator[bytes]:
         """The parts of a file. Raises CorruptionError, at the latest at its end, also if it is missing."""
         return _checked(self._file(name), name[-_HEX:], f"{name} in the backup")
 
     def _file(self, name: str) -> Iterator[bytes]:
-        data = self._get(name)
-        start = _COUNT_BYTES + int.from_bytes(data[:_COUNT_BYTES]) * _HASH_BYTES
+        data = self.piece(name)
+        start = _packed_at(data)
         for place in range(_COUNT_BYTES, min(start, len(data)), _HASH_BYTES):
             piece = f"{name}.{data[place : place + _HASH_BYTES].hex()}"
-            yield self.keys.unpack(piece, self._get(piece))
+            yield self.keys.unpack(piece, self.piece(piece))
         yield self.keys.unpack(name, data[start:])
+
+    def piece(self, name: str) -> bytes:
+        """One object of a file, still packed. Raises CorruptionError if it is missing, or seen to be damaged."""
+        data = self._get(name)
+        if data.startswith(_MARK):
+            start = len(_MARK) + _HASH_BYTES
+            (body,) = _checked([data[start:]], data[len(_MARK) : start].hex(), f"{name} in the backup")
+            return body
+        if not data.startswith(_PACKED) and not data.startswith(_PACKED, _packed_at(data)):
+            raise CorruptionError(f"{name} in the backup is damaged: it does not begin as an object of raftpay does")
+        return data
 
     def put_record(self, prefix: str, data: bytes) -> str:
         """Store a record under the prefix and its SHA-256. Returns this name."""
@@ -68,10 +83,22 @@ class Objects:
     def _get(self, name: str) -> bytes:
         data = self.store.get(name)
         if data is None:
-            raise CorruptionError(
-                f"{name} is missing from the backup. Restore from another copy, or to an earlier entry"
-            )
+            raise CorruptionError(f"{name} is missing from the backup")
         return data
+
+
+def piece_count(size_bytes: int) -> int:
+    """How many objects a file of that size has."""
+    return max(1, -(-size_bytes // PIECE_BYTES))
+
+
+def _wrapped(body: bytes) -> bytes:
+    return _MARK + hashlib.sha256(body).digest() + body
+
+
+def _packed_at(data: bytes) -> int:
+    """Where the hashes of the other pieces end in the last one."""
+    return _COUNT_BYTES + int.from_bytes(data[:_COUNT_BYTES]) * _HASH_BYTES
 
 
 def _pieces(parts: Iterable[bytes]) -> Iterator[bytes]:

@@ -7,15 +7,32 @@ from typing import Final
 
 from raftpay.recovery.store import Store, open_store
 from raftpay.storage.background import StepRunnerOf, StepThread
+from raftpay.wire.sockets import connect
+
+_KNOCK_TIMEOUT_S: Final = 2.0
+
+
+def _knock(address: str) -> bool | None:
+    try:
+        connect(address, timeout_s=_KNOCK_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return False
+    except OSError:
+        return None
+    return True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Outside:
-    """open_store: by URL; raises ConfigError. threads: creates one that waits for a store. clock_ns: the wall clock."""
+    """open_store: by URL; raises ConfigError. threads: creates one that waits for a store. clock_ns: the wall clock.
+
+    knock: whether something listens at "host:port"; False only if the host says that nothing does, None for silence.
+    """
 
     open_store: Callable[[str], Store] = open_store
     threads: StepRunnerOf = StepThread
     clock_ns: Callable[[], int] = time.time_ns
+    knock: Callable[[str], bool | None] = _knock
 
 
 REAL: Final = Outside()

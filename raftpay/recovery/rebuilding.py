@@ -74,7 +74,7 @@ def rebuilt(
                     recipe = recipe.older()
                 except Rejected:
                     raise error from None
-                on_damage(f"{error}. Rebuilding the same books from an older snapshot, with more of the log")
+                on_damage(f"{error}. Rebuilding the same ledger from an older snapshot, with more of the log")
         term, index = (0, 0) if recipe.snapshot is None else (recipe.snapshot.term, recipe.snapshot.index)
         _compare(replica, recipe, index, differences)
         for entry in backups.entries(recipe):
@@ -94,6 +94,7 @@ def index_before(
     Raises Rejected if there is no such entry in the backups, CorruptionError if they are damaged.
     """
     damage: CorruptionError | None = None
+    history = history if history.whole is None else history.whole()
     for snapshot in (*history.snapshots, None):
         found = history.reach(snapshot)
         with ExitStack() as opened:
@@ -202,8 +203,8 @@ def _compare(replica: Replica, recipe: Recipe, index: int, differences: dict[str
             del differences[node]
         return
     error = CorruptionError(
-        f"the books rebuilt up to entry {index} have the digest {found}, but those in the memory of {saved.node} "
-        f"had {saved.digest}, and no other node had the rebuilt ones later. Restore to an earlier entry with "
+        f"the ledger rebuilt up to entry {index} has the digest {found}, but the one in the memory of {saved.node} "
+        f"had {saved.digest}, and no other node agreed with it later. Restore to an earlier entry with "
         f"--to-index. If you know that this memory was wrong, remove {saved.name} from the backup instead"
     )
     differences.setdefault(saved.node, error)

@@ -5,6 +5,7 @@ still have the old books are refused by the new ones, and the other way round. T
 opens them (replica/epochs.py). No directory counts before all of them are complete.
 """
 
+import os
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
@@ -55,18 +56,27 @@ def restore(
     *,
     sizes: WindowSizes,
     on_damage: Callable[[str], None] | None = None,
+    is_copy: bool = False,
 ) -> Restored:
-    """Begin a new cluster with the books of a backup. on_damage: see `rebuilt`.
+    """Begin a new cluster with the books of a backup. on_damage: see `rebuilt`. is_copy: see `fill`.
 
     Raises like `begin_with`, and CorruptionError if the backups are damaged, with the directories still empty.
     """
-    scratch = next(iter(config.nodes.values())).data.parent
+    data = next(iter(config.nodes.values())).data
+    # Above a volume there may be little room, and no right to write.
+    is_volume = data.is_dir() and (os.path.ismount(data) or not os.access(data.parent, os.W_OK))
+    scratch = data if is_volume else data.parent
     books = rebuilt(backups, recipe, scratch, sizes, on_damage=on_damage)
-    return begin_with(recipe.cluster_id, books, config, now_ns)
+    return begin_with(recipe.cluster_id, books, config, now_ns, is_copy=is_copy)
 
 
 def begin_with(
-    cluster_id: str, rebuilding: AbstractContextManager[Rebuilt], config: ClusterConfig, now_ns: int
+    cluster_id: str,
+    rebuilding: AbstractContextManager[Rebuilt],
+    config: ClusterConfig,
+    now_ns: int,
+    *,
+    is_copy: bool = False,
 ) -> Restored:
     """Fill the data directories of all nodes of the cluster file, which must be empty.
 
@@ -75,8 +85,8 @@ def begin_with(
     """
     if config.cluster_id != cluster_id:
         raise Rejected(
-            f"{config.path}: [cluster] id is {config.cluster_id!r}, but the books are those of {cluster_id!r}. "
-            "Restored books keep their cluster id: write it into the file"
+            f"{config.path}: [cluster] id is {config.cluster_id!r}, but the backup is of {cluster_id!r}. "
+            "A restored ledger keeps its cluster id: write it into the file"
         )
     with ExitStack() as opened:
         directories = {}
@@ -95,15 +105,18 @@ def begin_with(
             for node in config.nodes.values()
         }
         disks = {name: directory.disk for name, directory in directories.items()}
-        fill(disks, members, books, is_standby=config.standby is not None)
+        fill(disks, members, books, is_standby=config.standby is not None, is_copy=is_copy)
         for name, directory in directories.items():
             directory.assign(config.cluster_id, name)
         return _described(books, now_ns)
 
 
-def fill(disks: Mapping[str, Disk], members: Mapping[str, Member], books: Rebuilt, *, is_standby: bool) -> None:
+def fill(
+    disks: Mapping[str, Disk], members: Mapping[str, Member], books: Rebuilt, *, is_standby: bool, is_copy: bool = False
+) -> None:
     """Begin a new founding with these books, on the empty disks of its members.
 
+    is_copy: for a test. Whatever its cluster file says, it never backs up, follows or takes over.
     Raises Rejected if there is nothing to begin with yet.
     """
     if books.index <= FOUNDING_INDEX:
@@ -114,9 +127,10 @@ def fill(disks: Mapping[str, Disk], members: Mapping[str, Member], books: Rebuil
     machine.epoch = machine.epoch.restored(
         books.founding_id,
         # A standby follows the old books, and lacks nothing yet.
-        lineage=machine.epoch.lineage if is_standby else founding,
+        lineage=machine.epoch.lineage if is_standby and not is_copy else founding,
         index=books.index,
         time=books.complete_until,
+        is_copy=is_copy,
     )
     snapshot = _write_snapshot(books, members)
     for name, disk in disks.items():

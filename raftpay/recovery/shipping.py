@@ -1,300 +1,253 @@
-"""Continuous backup: one follower ships what has been committed, twice a second, and now and then a snapshot.
+"""Continuous backup of the log: one follower ships what is committed, twice a second. keeping.py adds snapshots.
 
-Payments never wait for it. If the place of the backups is slow, full or not there, the log waits in the journal, and
-`raftpay status` warns. What the journal has compacted meanwhile is in the next snapshot, which is shipped as well.
+The nodes do not talk about it. Each one compares the target's log with its own when it starts, and looks there again
+whenever something that it has applied is overdue; if that is missing, it ships too, until somebody else does. Two that
+ship at once write the same entries twice, which is harmless.
+
+Shipping never holds up a payment; only a lease does (succession.py). If the target is slow, full or away, the log waits
+in the journal. What the journal has compacted meanwhile is in the next snapshot.
 """
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
 from functools import partial
-from itertools import chain
-from typing import Final, TypeVar
+from itertools import chain, islice
+from typing import Final
 
-from raftpay.config import BackupConfig
-from raftpay.errors import ConfigError, DamagedFileError, StorageError
-from raftpay.log import log_line
+from raftpay.errors import StorageError
 from raftpay.operations import ShippingInfo
-from raftpay.recovery.backups import Backups, SavedState, open_to_write
-from raftpay.recovery.expiring import expire
-from raftpay.recovery.outside import Outside
-from raftpay.recovery.taking import first_missing, put_snapshot
-from raftpay.replica.replica import Replica
-from raftpay.storage.background import Background, StepRunnerOf, pause
+from raftpay.recovery.blocks import PAGE, Block, by_first, continuing, link_at, may_be_same
+from raftpay.recovery.keeping import Keeping, Progress
+from raftpay.recovery.lanes import Lane, rest
+from raftpay.recovery.taking import another_log
+from raftpay.recovery.target import READ_BYTES_MAX, Target
 from raftpay.storage.journal import Entry
 
-logger = logging.getLogger("raftpay.node")
-
-# Between two states, at most: a restore has to apply the log after the newest one. It applies this much in some five
-# seconds; but a snapshot may be as large as all accounts, and is not shipped again for less log than that.
-_STATE_INTERVAL_S: Final = 600.0
-_STATE_LOG_BYTES: Final = 32 << 20
-# Read from the journal on the event loop in one go.
-_READ_BYTES_MAX: Final = 1 << 20
 # So many blocks, or so many bytes, are written once more as one, unless they are long already.
 _SHORT_BLOCKS_MIN: Final = 16
 _SHORT_BLOCKS_MAX: Final = 60
 _SHORT_BYTES_MAX: Final = 4 << 20
-_EXPIRE_INTERVAL_S: Final = 86_400.0
-# Longer than a follower that is well ever lags.
+# Each node waits so much longer than the one before it until it ships too. A follower that is well never lags so long.
 _STUCK_S: Final = 3.0
-
-_STEP_S: Final = 0.05
-
-T = TypeVar("T")
-# Ships the log, or a state.
-Ship = Callable[[Backups, bool], Awaitable[None]]
+# Rounds within a lease, and takeovers, so that neither stops payments.
+_LEASE_ROUNDS: Final = 8
+_LEASE_TAKEOVERS: Final = 3
+_MARKS_MAX: Final = 128
 
 
-async def rest(seconds: float, is_awaited: Callable[[], bool]) -> None:
-    """Pause for so long, or until somebody waits for the next round."""
-    loop = asyncio.get_running_loop()
-    end_s = loop.time() + seconds
-    while True:
-        await pause(min(seconds, _STEP_S))
-        if loop.time() >= end_s or is_awaited():
-            return
+@dataclass(frozen=True, slots=True)
+class _Mark:
+    """At that moment this node had applied that entry. is_leader: so nothing later had been acknowledged."""
 
-
-class Lane:
-    """One of the two things that are shipped side by side, with a thread that waits for the target.
-
-    complete_s: at that moment, by the loop's clock, everything was shipped. problem: why it stands still, or "".
-    """
-
-    def __init__(self, replica: Replica, threads: StepRunnerOf) -> None:
-        loop = asyncio.get_running_loop()
-        self._thread = threads(loop)
-        self._background = Background(replica.disk, self._thread, 0)
-        self.complete_s, self.problem = loop.time(), ""
-        # The target may hang for ever, and the node must end all the same.
-        self.leave = self._thread.leave
-
-    async def run(self, work: Callable[[], T]) -> T:
-        """The result of work that waits for the target. Raises StorageError."""
-        results: list[T] = []
-
-        def steps() -> Iterator[None]:
-            try:
-                results.append(work())
-            except ConfigError as error:
-                raise StorageError(str(error)) from error
-            yield
-
-        error = await self._background.finish(steps())
-        if error is not None:
-            raise error
-        return results[0]
+    index: int
+    time_s: float
+    is_leader: bool
 
 
 class Shipping:
-    """Ships the books of one node's cluster while this node is the one to do it. Lives on the event loop.
+    """One node's part in the continuous backup. Lives on the event loop.
 
-    shipped_index: this node has reported everything up to this entry as backed up.
-    _next: the first entry that is not in the backup.
-    _gap: entries before this one may be missing, so a restore does not get there until a newer snapshot is shipped; 0
-        if nothing is missing.
-    _short: the entries in short blocks, which are yet to be written as one.
-    _log_bytes: shipped since the last snapshot. _state_due_s: when to ship the next one however short the log.
-    _committed: on a leader, its term, an index that the follower is to reach, and since when that is committed.
-    _expire_due_s: when to remove again what need not be kept.
+    is_confirmed: the target's log has been seen to be a part of this node's. fork: why it is not, or "".
+    acknowledged_s: everything that the cluster had acknowledged by then has been seen in the target.
+    _reach: up to this entry the target has been seen to have the log without a gap, or a snapshot.
+    _marks: those beyond `_reach`. _complete_s: the time of the last one within it.
+    _head: the target's last block when this node first looked, until it has applied that far.
+    _is_stale: others may have shipped since this node looked. _short: entries that are yet to be written as one block.
     """
 
-    def __init__(self, replica: Replica, name: str, cluster_id: str, config: BackupConfig, outside: Outside) -> None:
-        self._replica, self._name, self._cluster_id, self._config = replica, name, cluster_id, config
+    def __init__(self, target: Target, name: str) -> None:
+        self._target, self._name, self._raft = target, name, target.replica.raft
         self._now_s = asyncio.get_running_loop().time
-        self._next, self._log_bytes, self._state_due_s, self._expire_due_s = 0, 0, 0.0, 0.0
-        self._outside, self._gap, self.shipped_index = outside, 0, 0
-        self._committed = 0, 0, 0.0
+        self._lease_s = target.config.lease_s or math.inf
+        self.is_confirmed, self.fork, self.acknowledged_s = False, "", -math.inf
+        self._reach, self._complete_s = 0, self._now_s()
+        self._marks: list[_Mark] = []
+        self._head: Block | None = None
+        self._is_stale, self._is_standing_in = True, False
         self._short: list[Sequence[Entry]] = []
+        self._progress = Progress()
         # A long snapshot must not hold up the log.
-        self._log, self._states = Lane(replica, outside.threads), Lane(replica, outside.threads)
-        self._tasks: list[asyncio.Task[None]] = []
+        self._lane, self._keeping = Lane(target.replica, target.outside.threads), Keeping(target, name, self._progress)
 
     def start(self) -> None:
-        self._tasks = [
-            asyncio.create_task(self._repeat(self._log, self._ship_log)),
-            asyncio.create_task(self._repeat(self._states, self._ship_state)),
-        ]
+        interval_s = min(self._target.config.interval_s, self._lease_s / _LEASE_ROUNDS)
+        self._lane.begin(self._lane.repeat("backup stalled", self._round, partial(rest, interval_s, self._is_awaited)))
+        self._keeping.start()
+
+    async def stop(self) -> None:
+        await self._lane.stop()
+        await self._keeping.stop()
+
+    @property
+    def problem(self) -> str:
+        """Why the log is not shipped, or ""."""
+        return self._lane.problem
 
     @property
     def info(self) -> ShippingInfo:
-        if not self._is_chosen() and not (self._log.problem or self._states.problem):
-            return ShippingInfo(is_shipping=False, behind_s=0.0, problem="")
-        # A snapshot on its way may take long; only one that fails is late.
-        late = [lane for lane in (self._log, self._states) if lane is self._log or lane.problem]
-        waits = "a snapshot is on its way, and the log cannot be restored without it" if self._gap else ""
-        worst = min(late, key=lambda lane: lane.complete_s)
-        return ShippingInfo(self._is_chosen(), self._now_s() - worst.complete_s, worst.problem or waits)
+        if not self._target.is_used or not (self._place() == 0 or self._is_standing_in):
+            return ShippingInfo(is_shipping=False, behind_s=0.0, problem=self.problem)
+        since_s = min(self._complete_s, self._keeping.broken_s)
+        return ShippingInfo(True, self._now_s() - since_s, self.problem or self._keeping.problem)
 
-    async def stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        for task in self._tasks:
-            with suppress(asyncio.CancelledError):
-                await task
-        self._log.leave()
-        self._states.leave()
+    @property
+    def shipped_index(self) -> int:
+        """Up to this entry this node knows that the ledger can be restored."""
+        return self._reach if self._keeping.is_proven else 0
 
-    def _is_chosen(self) -> bool:
-        """The first by name of the followers that are up, and the leader if that one does not keep up. If two nodes see
-        that differently, both ship the same.
+    def _place(self) -> int:
+        """0 for the node that is to ship: the first by name of the followers that are up. Then the leader, and the
+        other followers.
         """
-        raft = self._replica.raft
-        epoch = self._replica.machine.epoch
-        if not (epoch.is_open or epoch.heir):
-            # Nothing is entered here but what another backup has.
-            return False
-        if not raft.is_voter or raft.leader is None:
-            return False
-        up = {peer.name: peer.match_index for peer in raft.peers() if peer.is_voter and peer.is_connected}
-        if raft.leader == self._name:
-            return bool(up) and self._is_stuck(up[min(up)] or 0)
-        return min({self._name, *up} - {raft.leader}) == self._name
-
-    def _is_stuck(self, match_index: int) -> bool:
-        """Whether the follower that is to ship lacks what was committed seconds ago. With a full disk, or while it
-        fetches a snapshot, it ships all that it has, and nothing seems to be wrong.
-        """
-        raft, now_s = self._replica.raft, self._now_s()
-        term, index, since_s = self._committed
-        if term == raft.term and match_index < index:
-            return now_s - since_s > _STUCK_S
-        self._committed = raft.term, raft.commit_index, now_s
-        return False
-
-    async def _repeat(self, lane: Lane, ship: Ship) -> None:
-        """Ship again and again while this node is chosen."""
-        backups: Backups | None = None
-        try:
-            while True:
-                started_s = self._now_s()
-                try:
-                    backups = await self._ship_once(lane, ship, backups) if self._is_chosen() else None
-                    lane.problem = ""
-                    if lane is self._states or not self._gap:
-                        lane.complete_s = started_s
-                except StorageError as error:
-                    if not lane.problem:
-                        target = self._config.target
-                        log_line(logger, logging.WARNING, "the backup stands still", target=target, error=str(error))
-                    backups, lane.problem = None, str(error)
-                await rest(self._config.interval_s, self._is_awaited)
-        except Exception as error:
-            # A bug of ours: the backup ends, payments go on, and `status` warns.
-            lane.problem = f"this node has given it up: {error!r}. Restart it"
-            logger.error("the continuous backup has ended", exc_info=error)
-
-    async def _ship_once(self, lane: Lane, ship: Ship, backups: Backups | None) -> Backups:
-        """backups: as returned the last time; None if others may have shipped since."""
-        opened: Backups = await lane.run(self._open) if backups is None else backups
-        try:
-            await ship(opened, backups is None)
-        except DamagedFileError as error:
-            # The backup must not wait for the next scrub, which may be weeks away.
-            await self._replica.scrubbing.look_at(error.name)
-            raise
-        return opened
+        raft = self._raft
+        up = {self._name, *(peer.name for peer in raft.peers() if peer.is_voter and peer.is_connected)}
+        first, *others = sorted(up - {raft.leader}) or [""]
+        line = ["", first, *others] if raft.leader is None else [first, raft.leader, *others]
+        return line.index(self._name)
 
     def _is_awaited(self) -> bool:
-        """Whether an heir waits for the last entries."""
-        return self._replica.machine.epoch.heir != 0 and 0 < self._next <= self._replica.raft.applied_index
+        """Whether a successor waits for the last entries, or payments wait for this node."""
+        if self.problem or not self._target.is_used:
+            return False
+        if not self.is_confirmed:
+            return self._head is None or self._head.last <= self._raft.applied_index
+        has_more = self._progress.next <= self._raft.applied_index
+        return has_more and (self._target.replica.machine.epoch.heir != 0 or self._has_no_lease())
 
-    def _open(self) -> Backups:
-        return open_to_write(self._config.target, self._config.key, self._outside)
+    def _has_no_lease(self) -> bool:
+        is_over = self._lease_s < math.inf and self._now_s() >= self.acknowledged_s + self._lease_s
+        return is_over and self._raft.is_ready
 
-    async def _ship_log(self, backups: Backups, begins: bool) -> None:
-        """Ship everything that is applied now. begins: others may have shipped meanwhile."""
-        raft, journal, last = self._replica.raft, self._replica.journal, self._replica.raft.applied_index
-        if begins:
-            first = journal.first_index
-            missing = await self._log.run(partial(first_missing, backups, self._cluster_id, raft.founding_id, first))
-            if not first <= self._next <= missing:
-                self._skip_to(first)
-            self._next, self._short = missing, []
-        if self._next > last:
-            # So that `status` warns of a target that is away before somebody pays.
-            await self._log.run(backups.store.check)
-        while self._next <= last:
-            if self._next < journal.first_index:
-                # The journal was compacted first.
-                self._skip_to(journal.first_index)
+    async def _round(self) -> None:
+        if not self._target.is_used:
+            self._complete_s, self._progress.since_s = self._now_s(), None
+            return
+        applied = self._raft.applied_index
+        if len(self._marks) >= _MARKS_MAX:
+            del self._marks[1::2]
+        self._marks.append(_Mark(applied, self._now_s(), self._raft.is_ready))
+        try:
+            if self.is_confirmed or await self._try_confirm():
+                await self._do_part(applied)
+        except StorageError:
+            self._is_stale = True
+            raise
+        finally:
+            self._settle()
+
+    async def _do_part(self, applied: int) -> None:
+        """Ship everything up to that entry if it is this node's turn; else look whether somebody does."""
+        progress, place = self._progress, self._place()
+        # One that cannot ship snapshots makes way for the others.
+        if place == 0 and self._keeping.is_failing:
+            place = len(self._raft.members)
+        patience_s = 0.0 if self._has_no_lease() else place * min(_STUCK_S, self._lease_s / _LEASE_TAKEOVERS)
+        has_gap = self._reach < progress.next - 1
+        if place == 0:
+            must_look, self._is_standing_in = self._is_stale or has_gap, False
+        else:
+            is_eager = self._is_standing_in or (self._raft.is_ready and self._lease_s < math.inf)
+            must_look = self._reach < applied and (is_eager or self._overdue_s(self._reach) > patience_s)
+        if must_look:
+            if await self._look():
+                self._is_standing_in = False
+            if place and progress.next <= applied and self._overdue_s(progress.next - 1) >= patience_s:
+                self._is_standing_in = True
+        if place and not self._is_standing_in:
+            self._is_stale, progress.since_s = True, None
+            return
+        if progress.since_s is None:
+            progress.since_s = self._now_s()
+        progress.is_standing_in = self._is_standing_in
+        await self._ship(applied)
+
+    def _overdue_s(self, index: int) -> float:
+        """For how long this node has had entries after that one."""
+        return next((self._now_s() - mark.time_s for mark in self._marks if mark.index > index), 0.0)
+
+    def _settle(self) -> None:
+        while self._marks and self._marks[0].index <= self._reach:
+            mark = self._marks.pop(0)
+            self._complete_s = mark.time_s
+            if mark.is_leader:
+                self.acknowledged_s = mark.time_s
+
+    async def _try_confirm(self) -> bool:
+        """Compare the end of the target's log with this node's. False if it has yet to catch up with that.
+
+        Raises StorageError, also if they differ.
+        """
+        raft, journal = self._raft, self._target.replica.journal
+        head = self._head = self._head or await self._lane.run(partial(self._find_head, raft.last_index))
+        if head is not None:
+            if head.last > raft.applied_index and not (raft.is_ready and head.last > raft.last_index):
+                return False
+            if head.last > raft.applied_index or not may_be_same(head.after, link_at(journal, head.last)):
+                self._head, self.fork = None, another_log(head.last)
+                raise StorageError(self.fork)
+        self._reach = journal.first_index - 1 if head is None else head.last
+        self.is_confirmed, self.fork, self._progress.next = True, "", self._reach + 1
+        return True
+
+    def _find_head(self, last_index: int) -> Block | None:
+        states = self._target.open().newest_states(self._target.cluster_id, self._raft.founding_id, 1)
+        return self._target.log().head(max([last_index, *(state.index for state in states)]))
+
+    async def _look(self) -> bool:
+        """Learn what others have shipped. Returns whether they have got further than this node knew."""
+        progress = self._progress
+        found, start = await self._lane.run(partial(self._list, self._reach, progress.next))
+        self._is_stale = False
+        blocks = [block for block in found if block.last <= self._raft.applied_index]
+        head = max(blocks, key=lambda block: block.last, default=None)
+        if head is not None and not may_be_same(head.after, link_at(self._target.replica.journal, head.last)):
+            # They are another cluster's: keeping.py reports that.
+            return False
+        self._reach = max(self._reach, start)
+        self._reach = max([self._reach, *(block.last for block in continuing(blocks, self._reach))])
+        if head is None or head.last < progress.next:
+            return False
+        progress.next, self._short = head.last + 1, []
+        return True
+
+    def _list(self, reach: int, next_index: int) -> tuple[list[Block], int]:
+        """The blocks that may continue the log, by first; and the newest snapshot, if they leave a gap."""
+        log = self._target.log()
+        blocks = [*log.chained(next_index), *(islice(log.chained(reach + 1), PAGE) if reach < next_index - 1 else ())]
+        blocks = by_first(blocks)
+        end = max([reach, *(block.last for block in continuing(blocks, reach))])
+        if end >= max([next_index - 1, *(block.last for block in blocks)]):
+            return blocks, 0
+        states = self._target.open().newest_states(self._target.cluster_id, self._raft.founding_id)
+        return blocks, max((state.start for state in states), default=0)
+
+    async def _ship(self, last: int) -> None:
+        progress, journal = self._progress, self._target.replica.journal
+        while progress.next <= last:
+            if progress.next < journal.first_index:
+                # The journal was compacted first: only a new snapshot has what is missing.
+                progress.next, self._short = journal.first_index, []
+                self._keeping.skipped(progress.next - 1)
                 continue
-            entries = journal.entries(self._next, last, bytes_max=_READ_BYTES_MAX)
-            await self._put(backups, entries)
-            self._log_bytes += _size(entries)
-            self._next = entries[-1].index + 1
-            await self._put_long(backups, entries)
-        if not self._gap:
-            self.shipped_index = last
+            entries = journal.entries(progress.next, last, bytes_max=READ_BYTES_MAX)
+            block = await self._target.put(self._lane, entries)
+            if block.first <= self._reach + 1:
+                self._reach = max(self._reach, block.last)
+                self._settle()
+            progress.next = block.last + 1
+            progress.log_bytes += _size(entries)
+            await self._put_long(entries)
 
-    def _skip_to(self, index: int) -> None:
-        """Earlier entries may be in no backup: a new snapshot has what is missing."""
-        self._next, self._gap, self._short, self._state_due_s = index, index, [], 0.0
-
-    async def _put(self, backups: Backups, entries: Sequence[Entry]) -> None:
-        first, last, founding = entries[0].index, entries[-1].index, self._replica.raft.founding_id
-        samples = [sample for sample in self._replica.machine.samples if first <= sample[0] <= last]
-        await self._log.run(partial(backups.put_entries, self._cluster_id, founding, entries, samples))
-
-    async def _put_long(self, backups: Backups, entries: Sequence[Entry]) -> None:
+    async def _put_long(self, entries: Sequence[Entry]) -> None:
         """Write short blocks once more as one: a restore then has fewer to fetch, and `expire` removes the others."""
         self._short.append(entries)
         if len(self._short) < _SHORT_BLOCKS_MAX and sum(map(_size, self._short)) < _SHORT_BYTES_MAX:
             return
-        if len(self._short) >= _SHORT_BLOCKS_MIN:
-            await self._put(backups, list(chain.from_iterable(self._short)))
-        self._short = []
-
-    async def _ship_state(self, backups: Backups, begins: bool) -> None:
-        """Ship the newest snapshot if it is time, and the digest of the books as they are now, which verifies it and
-        the log.
-        """
-        snapshot, saved, founding = self._replica.snapshots.newest, None, self._replica.raft.founding_id
-        enough = max(_STATE_LOG_BYTES, 0 if snapshot is None else snapshot.size_bytes)
-        if not begins and self._log_bytes < enough and self._now_s() < self._state_due_s:
-            return
-        self._log_bytes, self._state_due_s = 0, self._now_s() + _STATE_INTERVAL_S
-        if snapshot is not None:
-            put = partial(put_snapshot, self._replica.disk, backups, self._cluster_id, founding, snapshot)
-            saved = await self._states.run(put)
-        index, digest = self._replica.raft.applied_index, await self._digest()
-        while self._next <= index:
-            if not self._is_chosen():
-                self._state_due_s = 0.0
-                return
-            await pause(self._config.interval_s)
-        reach = 1 if snapshot is None else snapshot.index + 1
-        if self._gap > reach:
-            # Meanwhile the journal was compacted before its entries were shipped: only a newer snapshot is of use.
-            self._state_due_s = 0.0
-            return
-        state = SavedState(
-            cluster_id=self._cluster_id,
-            founding_id=founding,
-            node=self._name,
-            taken_ns=backups.clock_ns(),
-            index=index,
-            digest=digest,
-            snapshot=saved,
-        )
-        await self._states.run(lambda: backups.add(state))
-        self._gap = self._gap if self._gap > reach else 0
-        if (days := self._config.keep_days) is not None and self._now_s() >= self._expire_due_s:
-            # The ledger's time is that of a majority of the clocks.
-            now_ns = self._replica.ledger.time
-            await self._states.run(partial(expire, backups, self._cluster_id, keep_days=days, now_ns=now_ns))
-            self._expire_due_s = self._now_s() + _EXPIRE_INTERVAL_S
-
-    async def _digest(self) -> str:
-        slices = self._replica.ledger.state_digest_in_slices()
-        while True:
-            try:
-                next(slices)
-            except StopIteration as ended:
-                return str(ended.value)
-            await asyncio.sleep(0)
+        short, self._short = self._short, []
+        if len(short) >= _SHORT_BLOCKS_MIN:
+            await self._target.put(self._lane, list(chain.from_iterable(short)))
 
 
 def _size(entries: Sequence[Entry]) -> int:

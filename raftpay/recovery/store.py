@@ -162,6 +162,7 @@ class FolderStore:
                 )
 
     def identity(self) -> str:
+        self.check()
         # Not the device: its number differs between machines and mounts.
         with self._mapped("looking for backups"):
             return str(self._root.stat().st_ino)

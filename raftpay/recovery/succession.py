@@ -1,160 +1,145 @@
-"""Ends the books of a cluster that has an heir, and makes a restored one the heir of the cluster that was lost.
+"""The fence: keeps a leader from acknowledging what its cluster's successor will not have.
 
-Its leader looks for the name of the heir (heirs.py) about every second. Once it is there, the leader acknowledges
-nothing more, and closes its books with a last entry, which is backed up like any other. With a lease it also stops when
-it has not been able to look for so long; an heir that accepts a loss waits for that, and then nothing is acknowledged
-behind its back, even by a leader that is cut off.
+1. After a start, a node acknowledges nothing until it has seen the target show no successor (heirs.py), and no log but
+   its own (shipping.py).
+2. A leader looks again every second. Once a successor is named, it acknowledges nothing more, and closes its ledger
+   with a last entry, which is backed up like any other.
+3. Without a lease, a look that fails or hangs does not stop payments.
+4. With a lease, it acknowledges only for so long after a look that showed its lease and no successor, and after a
+   moment up to which everything acknowledged is in the target. A successor that accepts a loss waits that long. So the
+   two never acknowledge at the same time, and the successor lacks the payments of one lease at most.
 """
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftpay.config import BackupConfig
-from raftpay.errors import CorruptionError, NotCommitted, OutcomeUnknown, Rejected, StorageError
+from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
-from raftpay.recovery.backups import Backups
-from raftpay.recovery.heirs import Succession
-from raftpay.recovery.outside import Outside
-from raftpay.recovery.shipping import Lane, rest
-from raftpay.replica.replica import Replica
+from raftpay.recovery.lanes import Lane, rest
+from raftpay.recovery.shipping import Shipping
+from raftpay.recovery.target import Target
+from raftpay.storage.background import pause
 
 logger = logging.getLogger("raftpay.node")
 
 _INTERVAL_S: Final = 1.0
 # Of a lease, so that one slow answer does not stop payments.
 _LOOKS: Final = 4
-# An idle cluster logs something every ten seconds.
-_ALIVE_NS: Final = 15 * 10**9
+# Without a lease: a leader that has not tried to look for so long, being new or having been paused, tries first; and it
+# waits so long for an answer.
+_FRESH_S: Final = 5.0
+_ANSWER_S: Final = 2.0
+# A new leader that cannot acknowledge yet is not reported before this.
+_BEGIN_S: Final = 3.0
 
 
 class Fence:
-    """Keeps a leader from acknowledging what its cluster's heir will not have.
+    """Lives on the event loop.
 
-    _until_s: until then it may acknowledge. Without a lease, until an heir is seen. _term: of the last look.
-    _claimed_s: since then this node knows that its own cluster is an heir.
+    _looked_s: with a lease, when the last good look began; without, when the last one ended, if any was ever good.
+    _looking_s: when the look began that is under way. _term, _term_s: of the last look, and of the first in that term.
+    _heir: the successor, once seen. _is_over: a successor has been seen, even if its name was damaged.
     """
 
-    def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, outside: Outside) -> None:
-        self._raft, self._machine = replica.raft, replica.machine
-        self._cluster_id, self._config, self._outside = cluster_id, config, outside
-        self._lease_s = config.lease_s or float("inf")
+    def __init__(self, target: Target, shipping: Shipping) -> None:
+        self._target, self._shipping = target, shipping
+        self._raft, self._machine = target.replica.raft, target.replica.machine
+        self._lease_s = target.config.lease_s
         self._now_s = asyncio.get_running_loop().time
-        self._until_s = 0.0 if config.lease_s else self._lease_s
-        self._term, self._claimed_s = 0, 0.0
-        self._succession: Succession | None = None
-        self._lane = Lane(replica, outside.threads)
-        self._task: asyncio.Task[None] | None = None
+        self._looked_s, self._looking_s = -math.inf, math.inf
+        self._term, self._term_s = 0, math.inf
+        self._heir, self._is_over = 0, False
+        self._lane = Lane(target.replica, target.outside.threads)
 
     def start(self, end: Callable[[int], None]) -> None:
-        """end: closes the books for the heir of that founding."""
-        self._end = end
-        self._task = asyncio.create_task(self._run())
+        """end: closes the ledger for the successor of that founding."""
+        interval_s = min(_INTERVAL_S, (self._lease_s or math.inf) / _LOOKS)
+        wait = partial(rest, interval_s, self._is_awaited)
+        self._lane.begin(self._lane.repeat("cannot look for a successor", partial(self._round, end), wait))
+        self._lane.begin(self._make_way(interval_s))
+
+    async def stop(self) -> None:
+        await self._lane.stop()
 
     def may_acknowledge(self) -> bool:
-        return self._now_s() < self._until_s
+        if self._is_over or not self._shipping.is_confirmed:
+            return self._machine.epoch.is_copy
+        now_s = self._now_s()
+        if self._lease_s:
+            return now_s < min(self._looked_s, self._shipping.acknowledged_s) + self._lease_s
+        return now_s < self._looked_s + _FRESH_S or (self._looked_s > -math.inf and now_s > self._looking_s + _ANSWER_S)
 
     @property
     def refusal(self) -> str:
-        return "" if self.may_acknowledge() else "the backup target has been out of reach for longer than lease_s"
-
-    async def inherit(self) -> None:
-        """Make this cluster the heir of the one whose books were restored here: somebody else may recover them too.
-
-        Raises NotCommitted if that one may be alive, or the target does not answer; Rejected if there is another heir;
-        OutcomeUnknown until the lease of that one has ended: call it again.
-        """
-        own, origin_id = self._raft.founding_id, self._machine.epoch.origin_id
-        try:
-            heir, lease_s = await self._lane.run(partial(self._claim, origin_id, own))
-        except StorageError as error:
-            raise NotCommitted(
-                f"only the target of the backup says whether another cluster goes on with these books: {error}. If it "
-                "is lost, write another one into the cluster file, and restart the nodes"
-            ) from error
-        if not heir:
-            raise NotCommitted(
-                "the cluster that these books come from has backed up something in the last seconds. If it is stopped, "
-                "ask again. If it is to go on, and these books are a trial, remove [backup] from their cluster file"
-            )
-        if heir != own:
-            raise Rejected(
-                f"another cluster, founding {heir:x}, goes on with these books already: opened here too, there would "
-                "be two ledgers. If that one is gone for good, restore its backup; if you want these books all the "
-                "same, write another target into the cluster file, and restart the nodes"
-            )
-        self._claimed_s = self._claimed_s or self._now_s()
-        if (left_s := self._claimed_s + lease_s - self._now_s()) > 0:
-            raise OutcomeUnknown(
-                "the cluster that these books come from was told to close its own. If it is cut off, it may take "
-                f"payments for another {left_s:.0f} s (lease_s): open these books then"
-            )
-
-    def _claim(self, origin_id: int, own: int) -> tuple[int, float]:
-        """The heir of that founding, this cluster if there was none, 0 if that founding may be alive; and the longest
-        lease of its leaders.
-        """
-        store = self._outside.open_store(self._config.target)
-        succession = Succession(store, self._cluster_id, origin_id)
-        if not succession.heir():
-            blocks = Backups(store).blocks(self._cluster_id, origin_id)
-            if any(0 <= self._outside.clock_ns() - block.time_ns < _ALIVE_NS for block in blocks):
-                return 0, 0.0
-            succession.claim(own)
-        return succession.heir(), succession.lease_s()
-
-    async def stop(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            with suppress(asyncio.CancelledError):
-                await self._task
-        self._lane.leave()
-
-    async def _run(self) -> None:
-        try:
-            while True:
-                if self._leads():
-                    await self._check()
-                # A new leader looks at once: with a lease, payments wait for that.
-                await rest(
-                    min(_INTERVAL_S, self._lease_s / _LOOKS), lambda: self._leads() and self._term != self._raft.term
-                )
-        except Exception as error:
-            # A bug of ours. Without knowing whether there is an heir, this node acknowledges nothing.
-            self._until_s = 0.0
-            logger.error("this node does not know any more whether another cluster has taken over", exc_info=error)
+        """Why this leader may not acknowledge, and what to do; "" if it may, or is about to find out."""
+        if self.may_acknowledge():
+            return ""
+        if self._is_over:
+            return self._lane.problem or "another cluster has taken over this ledger: use the addresses of its nodes"
+        if self._shipping.fork:
+            return self._shipping.fork
+        problem = self._lane.problem or self._shipping.problem
+        if not problem and (self._term != self._raft.term or self._now_s() < self._term_s + _BEGIN_S):
+            return ""
+        why = (
+            f"its lease has ended (lease_s = {self._lease_s:g})"
+            if self._lease_s
+            else "it has not seen the backup target since its start"
+        )
+        return (
+            f"{why}, so another cluster may have taken over. Payments resume when the target is back: "
+            f"{problem or 'it is too slow, or does not answer'}. If it is lost, first make sure that no standby or "
+            "restored cluster has been opened; then change [backup] in the cluster file, and restart the nodes"
+        )
 
     def _leads(self) -> bool:
         return self._raft.role == "leader" and self._machine.epoch.is_open
 
-    async def _check(self) -> None:
-        started_s, self._term = self._now_s(), self._raft.term
-        try:
-            heir = await self._lane.run(self._look)
-        except CorruptionError as error:
-            log_line(logger, logging.ERROR, "another cluster goes on with the books", error=str(error))
-            self._until_s = 0.0
-            return
-        except StorageError:
-            # `status` tells what is wrong, because the backup stands still too.
-            if not self.may_acknowledge():
-                self._raft.cannot_serve("the target of the backup is out of reach")
-            return
-        if heir:
-            log_line(logger, logging.WARNING, "another cluster goes on with the books", founding=f"{heir:x}")
-            self._until_s = 0.0
-            self._end(heir)
-        else:
-            self._until_s = started_s + self._lease_s
+    def _is_due(self) -> bool:
+        """A follower looks once, so that it can lead later while the target is away."""
+        has_looked = self._looked_s > -math.inf or self._is_over
+        return self._target.is_used and self._machine.epoch.is_open and (self._leads() or not has_looked)
 
-    def _look(self) -> int:
-        if self._succession is None:
-            store = self._outside.open_store(self._config.target)
-            found = Succession(store, self._cluster_id, self._raft.founding_id)
-            if self._config.lease_s:
-                found.promise(self._config.lease_s)
-            self._succession = found
-        return self._succession.heir()
+    def _is_awaited(self) -> bool:
+        return self._is_due() and self._term != self._raft.term
+
+    async def _round(self, end: Callable[[int], None]) -> None:
+        if not self._is_due():
+            return
+        started_s, is_new = self._now_s(), self._term != self._raft.term
+        if is_new:
+            self._term, self._term_s = self._raft.term, started_s
+        if not self._heir:
+            await self._look(started_s, needs_proof=is_new or bool(self._lease_s) or self._looked_s == -math.inf)
+        if self._heir:
+            end(self._heir)
+
+    async def _look(self, started_s: float, *, needs_proof: bool) -> None:
+        def look() -> int:
+            succession = self._target.succession()
+            return succession.watch(self._lease_s or 0.0) if needs_proof else succession.heir()
+
+        self._looking_s = started_s
+        try:
+            self._heir = await self._lane.run(look)
+        except StorageError as error:
+            self._is_over = self._is_over or isinstance(error, CorruptionError)
+            if not self._lease_s and self._looked_s > -math.inf:
+                self._looked_s = self._now_s()
+            raise
+        finally:
+            self._looking_s = math.inf
+        self._looked_s, self._is_over = started_s if self._lease_s else self._now_s(), self._heir != 0
+        if self._heir:
+            log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._heir:x}")
+
+    async def _make_way(self, interval_s: float) -> None:
+        """Another node may reach the target. This is a task of its own because a look may hang."""
+        while True:
+            await pause(interval_s)
+            if self._leads() and not self._is_over and not self._shipping.fork and self.refusal:
+                self._raft.cannot_serve("the backup target is out of reach")

@@ -4,42 +4,55 @@ The files are read beside the node, which does no work for it: sealed files and 
 is read as a node reads it at its start. Only committed entries are taken: those that the node has applied.
 """
 
+import re
 import time
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import takewhile
 from pathlib import Path
 from typing import Final
 
-from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, StorageError
-from raftpay.recovery.backups import Backups, SavedState, SnapshotObject, continuing
+from raftpay.errors import CorruptionError, DamagedFileError, DiskFullError, Rejected, StorageError
+from raftpay.recovery.backups import HISTORY, Backups, SavedState, SnapshotObject, place
+from raftpay.recovery.blocks import by_first, gaps, link_at, listed, may_be_same
+from raftpay.recovery.objects import piece_count
 from raftpay.storage.directory import read_identity
 from raftpay.storage.disk import Disk
 from raftpay.storage.files import read_parts
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.overlay import OverlayDisk
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore
-from raftpay.storage.state_files import with_listed
+from raftpay.storage.state_files import StateFile, with_listed
 
 BLOCK_BYTES_MAX: Final = 16 << 20
 # The node goes on writing: what is read may be inconsistent, or gone. Then it is read again.
 _TRIES_MAX: Final = 5
+# Ends the name of each piece of a file but the last.
+_PIECE: Final = re.compile(r"\.[0-9a-f]{64}$")
 
 
 @dataclass(frozen=True, slots=True)
 class AppliedBooks:
-    """The books in a node's memory. index: the last entry applied. digest: of the whole state."""
+    """The books in a node's memory. index: the last entry applied. digest: of the whole state.
+
+    peers, is_unopened: as in SavedState.
+    """
 
     founding_id: int
     index: int
     digest: str
+    peers: Mapping[str, str] = field(default_factory=dict)
+    is_unopened: bool = False
 
 
 def take(path: Path, backups: Backups, applied: Callable[[], AppliedBooks]) -> SavedState:
     """Back up the books that the node with this data directory has applied.
 
     applied: asks the node; called again for each attempt.
-    Raises StorageError if the directory cannot be read, or the backup cannot be written.
+    Raises StorageError if the directory cannot be read, or the backup cannot be written; Rejected if the backup has
+    another log than this node.
     """
     for _ in range(_TRIES_MAX - 1):
         try:
@@ -63,11 +76,9 @@ def _try_take(path: Path, backups: Backups, applied: AppliedBooks) -> SavedState
                 f"{path}: the journal has entries {journal.first_index} to {journal.last_index}, expected {start + 1} "
                 f"to {applied.index}"
             )
+        _put_log(journal, backups, cluster_id, applied)
         snapshot = put_snapshot(disk, backups, cluster_id, applied.founding_id, known[0]) if known else None
-        index = first_missing(backups, cluster_id, applied.founding_id, journal.first_index)
-        while index <= applied.index:
-            entries = journal.entries(index, applied.index, bytes_max=BLOCK_BYTES_MAX)
-            index = backups.put_entries(cluster_id, applied.founding_id, entries).last + 1
+        link = link_at(journal, applied.index)
     state = SavedState(
         cluster_id=cluster_id,
         founding_id=applied.founding_id,
@@ -76,33 +87,78 @@ def _try_take(path: Path, backups: Backups, applied: AppliedBooks) -> SavedState
         index=applied.index,
         digest=applied.digest,
         snapshot=snapshot,
+        link=link,
+        peers=dict(applied.peers),
+        is_unopened=applied.is_unopened,
     )
     backups.add(state)
     return state
 
 
-def first_missing(backups: Backups, cluster_id: str, founding_id: int, first: int) -> int:
-    """The first entry, from `first` on, that is not in the backed up log."""
-    chain = continuing(backups.blocks(cluster_id, founding_id), first - 1)
-    return chain[-1].last + 1 if chain else first
+def _put_log(journal: Journal, backups: Backups, cluster_id: str, applied: AppliedBooks) -> None:
+    """Store the applied entries of the journal that the backup lacks."""
+    stored = list(backups.log(cluster_id, applied.founding_id).chained(journal.first_index))
+    for block in [block for block in stored if block.last <= applied.index][-1:]:
+        if not may_be_same(block.after, link_at(journal, block.last)):
+            raise Rejected(f"no backup was made: {another_log(block.last)}")
+    for index, last in gaps(by_first(stored), journal.first_index - 1, applied.index):
+        while index <= min(last, applied.index):
+            entries = journal.entries(index, min(last, applied.index), bytes_max=BLOCK_BYTES_MAX)
+            before = link_at(journal, index - 1)
+            index = backups.put_entries(cluster_id, applied.founding_id, entries, (), before).last + 1
 
 
-def put_snapshot(disk: Disk, backups: Backups, cluster_id: str, founding_id: int, info: SnapshotInfo) -> SnapshotObject:
-    """Store a snapshot and the sealed files that belong to it. Raises DamagedFileError and StorageError."""
+def another_log(index: int) -> str:
+    return (
+        f"the backup has a log entry {index:,} that this cluster lacks, so its disks are older copies or clones, and "
+        "it may lack acknowledged payments. Stop these nodes. If the original cluster is gone, `raftpay restore` its "
+        "backup; for a test, use `raftpay restore --copy`"
+    )
 
-    def put(name: str, digest: str) -> None:
-        try:
-            backups.put_file(cluster_id, founding_id, name, digest, read_parts(disk, name))
-        except CorruptionError as error:
-            raise DamagedFileError(name, str(error)) from error
 
-    stored = backups.files()
+def files_of(disk: Disk, cluster_id: str, founding_id: int, info: SnapshotInfo) -> dict[str, StateFile]:
+    """The sealed files that belong to a snapshot, and then that itself, by their place in a backup.
+
+    Raises DamagedFileError.
+    """
+    files = []
     for file, is_here in with_listed(disk, info.header.files):
         if not is_here:
             raise DamagedFileError(
                 file.name, f"{file.name} is missing or damaged, and {info.name} cannot be backed up without it"
             )
-        if file.digest.hex() not in stored:
-            put(file.name, file.digest.hex())
-    put(info.name, info.digest.hex())
+        files.append(file)
+    files.append(StateFile(info.name, info.size_bytes, info.digest))
+    return {place(cluster_id, founding_id, file.name, file.digest.hex()): file for file in files}
+
+
+def stored_pieces(backups: Backups, files: Mapping[str, StateFile]) -> dict[str, int]:
+    """The objects of these files that the backup has, with their sizes. files: from `files_of`."""
+    *sealed, snapshot = files
+    folder, _, own = snapshot.partition("/")
+    near = takewhile(lambda item: item[0].startswith(own[:-1]), listed(backups.store, folder, own[:-1], page=64))
+    found = {f"{folder}/{name}": size for name, size in near}
+    if sealed:
+        found |= {f"{HISTORY}/{name}": size for name, size in listed(backups.store, HISTORY)}
+    return {name: size for name, size in found.items() if _PIECE.sub("", name) in files}
+
+
+def lacking(files: Mapping[str, StateFile], pieces: Mapping[str, int]) -> list[str]:
+    """The places of those files that these objects do not make whole."""
+    counts = Counter(_PIECE.sub("", name) for name in pieces)
+    return [name for name, file in files.items() if name not in pieces or counts[name] < piece_count(file.size_bytes)]
+
+
+def put_files(disk: Disk, backups: Backups, files: Mapping[str, StateFile]) -> None:
+    """Store what the backup lacks of these files. Raises DamagedFileError and StorageError."""
+    for name in lacking(files, stored_pieces(backups, files)):
+        try:
+            backups.objects.put_file(name, read_parts(disk, files[name].name), files[name].name)
+        except CorruptionError as error:
+            raise DamagedFileError(files[name].name, str(error)) from error
+
+
+def put_snapshot(disk: Disk, backups: Backups, cluster_id: str, founding_id: int, info: SnapshotInfo) -> SnapshotObject:
+    """Store a snapshot and the sealed files that belong to it. Raises like `put_files`."""
+    put_files(disk, backups, files_of(disk, cluster_id, founding_id, info))
     return SnapshotObject(info.index, info.term, info.digest.hex())

@@ -43,10 +43,20 @@ class Epoch(Struct, frozen=True, array_like=True):
     heir: int = 0
     is_copy: bool = False
 
-    def restored(self, founding_id: int, *, lineage: int, index: int, time: int) -> "Epoch":
-        """The epoch of books that are restored from this one, which was that of the founding. lineage: theirs."""
+    def restored(self, founding_id: int, *, lineage: int, index: int, time: int, is_copy: bool = False) -> "Epoch":
+        """The epoch of books that are restored from this one, which was that of the founding. lineage: theirs.
+
+        What comes from a copy is a copy.
+        """
         return Epoch(
-            self.number + 1, is_open=False, lineage=lineage, origin=self, index=index, time=time, origin_id=founding_id
+            self.number + 1,
+            is_open=False,
+            lineage=lineage,
+            origin=self,
+            index=index,
+            time=time,
+            origin_id=founding_id,
+            is_copy=is_copy or self.is_copy,
         )
 
     def lost_since(self, lineage: int) -> int | None:

@@ -2,24 +2,26 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import ClockError, NotCommitted, NotLeaderError, OutcomeUnknown, ProtocolError, Rejected
 from raftpay.ledger import Act
-from raftpay.operations import EpochInfo, Greeting, Opening, Operation, Operations, Request, TakeOver
+from raftpay.operations import EpochInfo, Greeting, OpenBooks, Opening, Operation, Operations, Request, TakeOver
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import INVALID, UNAVAILABLE, UNKNOWN, Call, Refusals
 from raftpay.service.group_commit import GroupCommit
-from raftpay.service.protection import Protection
+from raftpay.service.protection import Inherits, Protection
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.requests import check_act
 
 _DUE_MAX: Final = 1000
-_ENDED: Final = "another cluster goes on with these books: opened here too, there would be two ledgers"
+_ENDED: Final = "another cluster has taken over this ledger: opened here too, there would be two ledgers"
+
+T = TypeVar("T")
 
 
 def described(epoch: Epoch) -> EpochInfo:
@@ -50,7 +52,7 @@ class Openings:
             Operations.open_books: self._open_books,
             Operations.take_over: self._take_over,
         }
-        self._fence, self._following = protection.fence, protection.following
+        self._inheriting, self._following = protection.inheriting, protection.following
         # A task without a reference may be garbage collected.
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -77,14 +79,24 @@ class Openings:
             self._refusals.refuse(call, error)
         else:
             shown = epoch if epoch.is_open else replace(epoch, time=self._time())
-            call.answer(Opening(described(shown), len(due), due[:_DUE_MAX]))
+            opening = Opening(described(shown), len(due), due[:_DUE_MAX])
+            if (inheriting := self._must_inherit()) is None:
+                call.answer(opening)
+            else:
+                self._begin(
+                    call, inheriting.predecessor(), lambda found: call.answer(replace(opening, predecessor=found))
+                )
 
-    def _open_books(self, call: Call, _: Request) -> None:
+    def _open_books(self, call: Call, asked: OpenBooks) -> None:
         self._check_may_open()
-        if self._machine.epoch.is_open or self._fence is None:
+        if (inheriting := self._must_inherit()) is None:
             self._open(call)
         else:
-            self._begin(call, self._fence.inherit())
+            self._begin(call, inheriting.inherit(asked.replaces), lambda _: self._open(call))
+
+    def _must_inherit(self) -> Inherits | None:
+        """None if opening ends no other cluster."""
+        return None if self._machine.epoch.is_open or self._machine.epoch.is_copy else self._inheriting
 
     def _check_may_open(self) -> None:
         """Raise NotLeaderError, or ProtocolError if another cluster may go on with these books."""
@@ -93,8 +105,8 @@ class Openings:
         epoch = self._machine.epoch
         if epoch.heir:
             raise ProtocolError(_ENDED)
-        if self._config.standby is not None and not epoch.is_open:
-            raise ProtocolError("these books follow those of a cluster that may be alive: see `raftpay standby`")
+        if self._config.standby is not None and not epoch.is_open and not epoch.is_copy:
+            raise ProtocolError("this is a standby: use `raftpay standby switch` or `raftpay standby promote`")
 
     def _time(self) -> int:
         """When closed books end: later payments may be missing."""
@@ -120,21 +132,24 @@ class Openings:
     def _take_over(self, call: Call, asked: TakeOver) -> None:
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
-        if self._machine.epoch.is_open:
+        if self._machine.epoch.is_copy:
+            call.refuse(INVALID, "this is a test copy, which takes over from nobody: use `raftpay open`")
+        elif self._machine.epoch.is_open:
             call.answer((self._ledger.time, 0))
         elif self._following is None:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
         else:
-            self._begin(call, self._following.take_over(accepts_loss=asked.accepts_loss))
+            self._begin(call, self._following.take_over(accepts_loss=asked.accepts_loss), lambda _: self._open(call))
 
-    def _begin(self, call: Call, succeeding: Awaitable[None]) -> None:
-        task = asyncio.get_running_loop().create_task(self._succeed(call, succeeding))
+    def _begin(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
+        """work: waits for the backup target."""
+        task = asyncio.get_running_loop().create_task(self._finish(call, work, then))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _succeed(self, call: Call, succeeding: Awaitable[None]) -> None:
+    async def _finish(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
         try:
-            await succeeding
+            result = await work
         except NotCommitted as error:
             call.refuse(UNAVAILABLE, str(error))
         except Rejected as error:
@@ -142,4 +157,4 @@ class Openings:
         except OutcomeUnknown as error:
             call.refuse(UNKNOWN, str(error))
         else:
-            self._open(call)
+            then(result)

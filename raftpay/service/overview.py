@@ -24,7 +24,9 @@ class Overview:
 
     def shipping(self) -> ShippingInfo | None:
         """How the continuous backup is doing; None if there is none."""
-        return None if self._protection.shipping is None else self._protection.shipping.info
+        return (
+            None if self._protection.shipping is None or self._machine.epoch.is_copy else self._protection.shipping.info
+        )
 
     def following(self) -> FollowingInfo | None:
         """How this standby is doing; None if it is none."""

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftpay.operations import FollowingInfo, ShippingInfo
+from raftpay.operations import FollowingInfo, Predecessor, ShippingInfo
 
 
 class Ships(Protocol):
@@ -19,7 +19,12 @@ class Fences(Protocol):
     def refusal(self) -> str:
         """Why this leader may not acknowledge, and what to do; "" if it may, or is about to find out."""
 
-    async def inherit(self) -> None:
+
+class Inherits(Protocol):
+    async def predecessor(self) -> Predecessor:
+        """The cluster that `inherit` ends. Raises NotCommitted."""
+
+    async def inherit(self, replaces: int | None) -> None:
         """Make this restored cluster the successor of its origin. Raises NotCommitted, Rejected, OutcomeUnknown."""
 
 
@@ -28,13 +33,14 @@ class Follows(Protocol):
     def info(self) -> FollowingInfo | None: ...
 
     async def take_over(self, *, accepts_loss: bool) -> None:
-        """Make this standby the successor of the cluster that it follows. Raises like `Fences.inherit`."""
+        """Make this standby the successor of the cluster that it follows. Raises like `Inherits.inherit`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Protection:
-    """shipping, fence: None without [backup]. following: None without [standby]."""
+    """shipping, fence, inheriting: None without [backup]. following: None without [standby]."""
 
     shipping: Ships | None
     fence: Fences | None
+    inheriting: Inherits | None
     following: Follows | None

@@ -148,9 +148,14 @@ class Cluster:
         return True
 
     async def leader(self) -> Node:
-        """The node that leads and is ready."""
-        await until(lambda: any(node.raft.is_ready for node in self.nodes.values()))
-        return next(node for node in self.nodes.values() if node.raft.is_ready)
+        """The node that leads and is ready, and has looked at its backup target."""
+
+        def serves(node: Node) -> bool:
+            is_looking = node.fence and not node.fence.may_acknowledge() and not node.fence.refusal
+            return node.raft.is_ready and not (is_looking and node.replica.machine.epoch.is_open)
+
+        await until(lambda: any(map(serves, self.nodes.values())))
+        return next(filter(serves, self.nodes.values()))
 
     async def followers(self) -> list[Node]:
         """The nodes that follow the leader and know it."""

@@ -4,6 +4,7 @@ import shutil
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -12,12 +13,12 @@ from raftpay.config import parse
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.ledger.window import WindowSizes
 from raftpay.ops.ports import free_ports
-from raftpay.recovery import succession
+from raftpay.recovery import inheriting
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.heirs import Succession
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.store import FolderStore
-from tests.node.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until
+from tests.node.cluster import STEADY, Client, Cluster, backup_to, cluster_text, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 HOUR_NS = 3600 * 10**9
@@ -30,12 +31,14 @@ def target(tmp_path: Path) -> Path:
     return folder
 
 
-def restored(target: Path, path: Path, settings: str = STEADY) -> Cluster:
+def restored(
+    target: Path, path: Path, settings: str = STEADY, founding: int | None = None, *, is_copy: bool = False
+) -> Cluster:
     """A cluster in that folder, not started yet, with everything that was backed up."""
     config = parse(cluster_text(free_ports(6), settings), path / "cluster.toml")
     backups = Backups(FolderStore(target))
-    history = backups.history(config.cluster_id)
-    restore(backups, history.recipe(history.end), config, time.time_ns(), sizes=WindowSizes())
+    history = backups.history(config.cluster_id, founding)
+    restore(backups, history.recipe(history.end), config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy)
     return Cluster(config, is_founded=True)
 
 
@@ -123,44 +126,107 @@ def test_restored_books_are_closed_until_somebody_opens_them(
     run_scenario(scenario)
 
 
-def test_only_one_cluster_can_go_on_with_books_that_were_backed_up(
+async def opened(client: Client, *replaces: int) -> tuple[str, str] | None:
+    """The refusal to open, once it is final; None if it has been opened."""
+    while (refusal := (await client.response(client.send("open_books", *replaces))).error) is not None:
+        if refusal.code != "unknown":
+            return refusal.code, refusal.message
+    return None
+
+
+def test_opening_ends_only_a_cluster_that_is_silent_and_seen_to_be_down_or_named(
     run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    settings = f"{STEADY}{backup_to(target)}"
+    settings, backups = f"{STEADY}{backup_to(target)}", Backups(FolderStore(target))
 
     async def scenario() -> None:
-        backups = Backups(FolderStore(target))
         async with run_cluster(settings) as old:
             first = await old.leader()
+            founding = first.raft.founding_id
             await until(lambda: backups.states() and backups.history("test").end >= first.raft.applied_index)
             async with running(restored(target, tmp_path / "new", settings)) as new:
                 leader = await new.leader()
                 client = await new.client(leader)
+                other = (await client.call("opening"))["predecessor"]
+                assert (other["founding_id"], other["is_fenced"]) == (founding, True)
+                assert other["nodes"] == {name: node.peer for name, node in old.config.nodes.items()}
 
-                # A trial must not end the cluster whose backup it uses.
-                assert "remove [backup]" in (await client.refusal("open_books"))[1]
+                assert "and that backed up" in (await opened(client, founding))[1]
+                # From here on its backup has been silent for long.
+                monkeypatch.setattr(inheriting, "_SILENCE_S", 0)
+                assert "it is running: n1 at" in (await opened(client))[1]
+                outside = leader.inheriting._target.outside
+                leader.inheriting._target.outside = replace(outside, knock=lambda _address: None)
+                assert f"--replace {founding:x}" in (await opened(client))[1]
+                assert "Nothing was changed" in (await opened(client, founding + 1))[1]
+                assert backups.history("test").heir == 0
 
-                monkeypatch.setattr(succession, "_ALIVE_NS", 0)
                 # It may be cut off, and go on until its lease ends.
-                Succession(backups.store, "test", first.raft.founding_id).promise(0.3)
+                Succession(backups.store, "test", founding).watch(0.3)
                 asked_s = time.monotonic()
-                while (refusal := (await client.response(client.send("open_books"))).error) is not None:
-                    assert (refusal.code, "lease_s" in refusal.message) == ("unknown", True)
+                assert await opened(client, founding) is None
                 assert time.monotonic() - asked_s > 0.3
-
                 await until(lambda: first.replica.machine.epoch.heir == leader.raft.founding_id)
 
-            Succession(backups.store, "test", leader.raft.founding_id).claim(7)
-            async with running(restored(target, tmp_path / "third", settings)) as third:
-                code, message = await (await third.client(await third.leader())).refusal("open_books")
-                assert (code, "goes on with these books already" in message) == ("invalid", True)
+                # Another point in time: the cluster that was opened first must be named, and is closed in turn.
+                async with running(restored(target, tmp_path / "third", settings, founding)) as third:
+                    client = await third.client(await third.leader())
+                    assert f"--replace {leader.raft.founding_id:x}" in (await opened(client))[1]
+                    assert await opened(client, leader.raft.founding_id) is None
+                    await until(lambda: leader.replica.machine.epoch.heir)
 
-            # The way on if that heir is gone for good.
-            (elsewhere := tmp_path / "elsewhere").mkdir()
-            moved = settings.replace(target.as_uri(), elsewhere.as_uri())
-            async with running(restored(target, tmp_path / "fourth", moved)) as fourth:
-                client = await fourth.client(await fourth.leader())
-                assert (await client.response(client.send("open_books"))).error is None
+    run_scenario(scenario)
+
+
+def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
+    run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(inheriting, "_SILENCE_S", 0)
+    settings, backups = f"{STEADY}{backup_to(target)}", Backups(FolderStore(target))
+
+    async def scenario() -> None:
+        async with run_cluster(settings) as old:
+            first = await old.leader()
+            await until(backups.states)
+        async with running(restored(target, tmp_path / "new", settings)) as new:
+            leader = await new.leader()
+
+            assert await opened(await new.client(leader)) is None
+            assert backups.history("test", first.raft.founding_id).heir == leader.raft.founding_id
+
+    run_scenario(scenario)
+
+
+def test_a_copy_leaves_the_original_alone_whatever_its_file_says(
+    run_cluster: RunCluster, target: Path, tmp_path: Path
+) -> None:
+    settings, backups = f"{STEADY}{backup_to(target)}", Backups(FolderStore(target))
+
+    async def scenario() -> None:
+        async with run_cluster(settings) as old:
+            await (await old.client(await old.leader())).create_accounts("alice", "bob")
+            index = (await old.leader()).raft.applied_index
+            await until(lambda: backups.states() and backups.history("test").end >= index)
+        before = sorted(target.rglob("*"))
+        both = f'{settings}[standby]\nsource = "{target.as_uri()}"\n'
+        async with running(restored(target, tmp_path / "copy", both, is_copy=True)) as copy:
+            client = await copy.client(await copy.leader())
+
+            assert (await client.refusal("take_over", True))[0] == "invalid"
+            assert await opened(client) is None
+            assert (await client.result(client.send_transfers(Transfer("t", "alice", "bob", 1))))[1] == b"\0"
+            # A node with an empty disk does not know at first that it belongs to a copy.
+            lost, *_ = await copy.followers()
+            await copy.close_node(lost)
+            shutil.rmtree(lost.node_config.data)
+            await copy.start(lost.name)
+            await until(lambda: copy.nodes[lost.name].raft.is_voter and copy.nodes[lost.name].replica.ledger.time)
+
+            status = await client.call("status")
+            assert (status["epoch"]["is_copy"], status["shipping"], status["following"]) == (True, None, None)
+            await client.call("greet", 0)
+            assert (await client.refusal_of(client.send_transfers(Transfer("u", "alice", "bob", 1))))[0] == "restored"
+        assert sorted(target.rglob("*")) == before
 
     run_scenario(scenario)
 

@@ -90,18 +90,22 @@ def test_the_leader_ships_while_the_follower_that_should_has_a_full_disk(
             chosen = min(await cluster.followers(), key=lambda node: node.name)
             client = await cluster.client(leader)
             await client.create_accounts("alice", "bob")
-            await until(lambda: backups.states() and [*filter(ships, cluster.nodes.values())] == [chosen])
+            await until(lambda: backups.states() and ships(chosen))
 
             stand_in = leader.shipping
             assert stand_in is not None
             # Its state is still on its way when the follower is back.
-            monkeypatch.setattr(stand_in, "_digest", asyncio.Event().wait)
+            monkeypatch.setattr(stand_in._keeping, "_digest", asyncio.Event().wait)
             with monkeypatch.context() as patch:
                 patch.setattr(chosen.replica.journal, "append", full)
                 await pay(client, "t1")
                 await until(lambda: backups.history("test").end >= leader.raft.applied_index)
 
-            await until(lambda: not ships(leader) and not stand_in.info.problem)
+            for number in itertools.count():
+                await pay(client, f"later{number}")
+                if not ships(leader):
+                    break
+            assert not stand_in.info.problem
 
     run_scenario(scenario)
 
@@ -142,13 +146,14 @@ def test_a_target_that_was_away_until_the_log_was_compacted_has_the_newest_books
 def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluster, tmp_path: Path) -> None:
     """No scrub comes by, and without that file there would be no further backup."""
     target, away = tmp_path / "target", tmp_path / "away"
-    away.mkdir()
+    target.mkdir()
     backups = Backups(FolderStore(target))
     settings = f"{IDLE}{backup_to(target)}"
 
     async def scenario() -> None:
         async with run_cluster(settings, start=False) as cluster:
             await begin(cluster)
+            target.rename(away)
             await until(sealed(cluster, 3))
             followers = await cluster.followers()
             for node in followers:
@@ -160,6 +165,8 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
             for node in followers:
                 flip(node, file.name, 100)
 
+            for node in followers:
+                node.shipping._keeping._state_due_s = 0.0
             away.rename(target)
             await until(lambda: any(state.snapshot for state in backups.states()))
 
@@ -172,9 +179,9 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
 
 
 def test_an_entry_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluster, tmp_path: Path) -> None:
-    """Seed 120116665 of the simulator: the backup stood still at that entry until a scrub came by."""
+    """Otherwise the backup would be stalled at that entry until a scrub came by."""
     target, away = tmp_path / "target", tmp_path / "away"
-    away.mkdir()
+    target.mkdir()
     backups = Backups(FolderStore(target))
 
     async def scenario() -> None:
@@ -182,6 +189,7 @@ def test_an_entry_that_rotted_is_put_right_for_the_backup(run_cluster: RunCluste
             leader = await cluster.leader()
             client = await cluster.client(leader)
             await client.create_accounts("alice", "bob")
+            target.rename(away)
             await pay(client, "t1")
             rotten, name = leader.raft.applied_index, min(node.name for node in await cluster.followers())
             await pay(client, "t2")
@@ -211,7 +219,7 @@ class Unreliable(FolderStore):
 
     def put_new(self, name: str, data: bytes) -> bool:
         fault = random.choice(["", "", "refuses", "full", "silent"])
-        if self.is_well or not fault:
+        if self.is_well or not fault or name.startswith("end-"):
             return super().put_new(name, data)
         type(self).faults += 1
         if fault == "silent":
@@ -225,10 +233,11 @@ def test_two_nodes_that_ship_to_an_unreliable_store_make_a_right_backup(
     """Each takes itself for the one that ships."""
     store = Unreliable(tmp_path)
     backups = Backups(store)
-    monkeypatch.setattr(shipping, "open_to_write", lambda *_: backups)
+    for name in ("open_backups", "open_to_write"):
+        monkeypatch.setattr(f"raftpay.recovery.target.{name}", lambda *_: backups)
     monkeypatch.setattr(shipping, "_SHORT_BLOCKS_MAX", 3)
     monkeypatch.setattr(shipping, "_SHORT_BLOCKS_MIN", 2)
-    monkeypatch.setattr(Shipping, "_is_chosen", lambda self: self._replica.raft.leader not in (None, self._name))
+    monkeypatch.setattr(Shipping, "_place", lambda self: int(self._raft.leader in (None, self._name)))
 
     async def scenario() -> None:
         async with run_cluster(f"{STEADY}{backup_to(tmp_path)}") as cluster:

@@ -83,7 +83,7 @@ def test_a_standby_has_the_books_of_the_cluster_that_it_follows(both: Both) -> N
 def stop_shipping(cluster: Cluster) -> None:
     for node in cluster.nodes.values():
         assert node.shipping is not None
-        node.shipping._is_chosen = lambda: False  # type: ignore[method-assign]
+        node.shipping._do_part = lambda _applied: asyncio.sleep(0)
 
 
 def test_a_promoted_standby_has_the_last_block_though_it_begins_with_an_entry_of_the_one_before(
@@ -226,7 +226,7 @@ def test_after_an_election_a_standby_knows_that_it_was_told_to_take_over(both: B
             await until(lambda: first.service.overview.following().time)
             leader = await old.leader()
             assert leader.fence is not None
-            leader.fence._end = lambda _heir: None  # it does not close its books
+            await leader.fence.stop()  # it does not close its books
             assert (await (await standby.client(first)).refusal("take_over"))[0] == "unknown"
             await standby.close_node(first)
 
@@ -247,7 +247,9 @@ def test_a_switch_goes_on_though_both_leaders_die(both: Both) -> None:
             dying: list[asyncio.Task[None]] = []
             assert leader.fence is not None
             # It has seen its heir, and cannot close the books any more.
-            leader.fence._end = lambda heir: dying or dying.append(asyncio.create_task(old.close_node(leader)))
+            leader.service.group_commit._propose = lambda *_: (
+                dying or dying.append(asyncio.create_task(old.close_node(leader)))
+            )
             new = await standby.client(first)
             while not dying:
                 assert (await new.refusal("take_over"))[0] in ("unknown", "unavailable")
@@ -277,7 +279,7 @@ def test_a_standby_whose_books_differ_stops_following(both: Both) -> None:
                     await pay(client, f"t{number}")
 
             paying = asyncio.create_task(pay_on())
-            await until(lambda: "not those of the cluster" in heir.service.overview.following().problem)
+            await until(lambda: "differs from that of the cluster" in heir.service.overview.following().problem)
             paying.cancel()
             await asyncio.wait({paying})
 
@@ -287,7 +289,7 @@ def test_a_standby_whose_books_differ_stops_following(both: Both) -> None:
 
 
 def test_with_a_lease_a_node_leads_that_reaches_the_backup(run_cluster: RunCluster, target: Path) -> None:
-    def away() -> int:
+    def away() -> None:
         raise StorageError("no route to the target")
 
     async def scenario() -> None:
@@ -295,7 +297,7 @@ def test_with_a_lease_a_node_leads_that_reaches_the_backup(run_cluster: RunClust
             first = await cluster.leader()
             assert first.fence is not None
             await until(first.fence.may_acknowledge)
-            first.fence._look = away  # type: ignore[method-assign]  # this machine has lost its way there
+            first.fence._target.open = away  # this machine has lost its way there
 
             await until(lambda: first.raft.leader not in (None, first.name))
             second = await cluster.leader()

@@ -13,20 +13,22 @@ import pytest
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from raftpay.config import ClusterConfig, parse, render_local
+from raftpay.config import ClusterConfig, load, parse, render_local
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, Rejected, StorageError
 from raftpay.ledger import Ledger
 from raftpay.ops.ports import free_pairs
 from raftpay.raft.members import FOUNDING_INDEX
 from raftpay.recovery import objects
 from raftpay.recovery.backups import Backups, Block, History, Recipe, SavedState, SnapshotObject, open_to_write
+from raftpay.recovery.blocks import UNKNOWN, link
+from raftpay.recovery.expiring import obsolete
 from raftpay.recovery.keys import Keys, make_key_files
 from raftpay.recovery.rebuilding import Rebuilt, index_before, rebuilt
 from raftpay.recovery.restoring import fill, restore
 from raftpay.recovery.store import FolderStore, open_store
 from raftpay.recovery.taking import AppliedBooks, take
 from raftpay.replica.machine import Machine
-from raftpay.storage.directory import DataDirectory
+from raftpay.storage.directory import DataDirectory, read_identity
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry
 from raftpay_cli.exits import ExitCode
@@ -106,11 +108,11 @@ def test_the_books_after_any_entry_are_those_of_a_replay_to_it(
 def test_an_object_is_stored_once(target: Path, back_up: Callable[[int], SavedState]) -> None:
     back_up(LAST)
     folders = [folder for folder in target.iterdir() if folder.name != "states"]
-    before = {file: file.stat().st_mtime_ns for folder in folders for file in folder.iterdir()}
+    before = {file: file.stat().st_mtime_ns for folder in folders for file in folder.rglob("*")}
 
     back_up(LAST)
 
-    assert {file: file.stat().st_mtime_ns for folder in folders for file in folder.iterdir()} == before
+    assert {file: file.stat().st_mtime_ns for folder in folders for file in folder.rglob("*")} == before
 
 
 def test_entries_that_are_not_applied_are_in_no_backup(backups: Backups, back_up: Callable[[int], SavedState]) -> None:
@@ -126,7 +128,7 @@ def test_every_flipped_bit_and_missing_object_is_refused(
     back_up(LAST)
     config = cluster(tmp_path)
     # All of them are needed; a bit anywhere in each, and each lost as a whole.
-    for file in sorted(target.glob("[hls]*-*/*")):
+    for file in sorted(file for file in target.glob("[hls]*-*/**/*") if file.is_file()):
         data = file.read_bytes()
         changed = bytearray(data)
         changed[random.randrange(len(data))] ^= 1 << random.randrange(8)
@@ -149,7 +151,7 @@ def test_only_who_has_the_key_file_can_add_to_the_backups(
     take(path, Backups(backups.store), lambda: AppliedBooks(FOUNDING, LAST, digests[LAST]))
 
     with pytest.raises(CorruptionError, match="was not signed by this cluster's nodes"):
-        backups.states()
+        backups.history(CLUSTER).recipe(LAST)
     assert len(Backups(backups.store).states()) == 1
 
 
@@ -199,7 +201,7 @@ def test_an_interrupted_backup_does_not_count_and_is_continued(
             take(path, Backups(OneObject(target), keys), lambda: AppliedBooks(FOUNDING, LAST, digests[LAST]))
 
     # Sealed files, a snapshot, a block of the log, the state.
-    assert interruptions == len(list(target.glob("*/*"))) > 4
+    assert interruptions == sum(file.is_file() for file in target.rglob("*")) > 4
 
 
 def test_books_that_differ_from_the_nodes_are_not_restored(
@@ -207,11 +209,11 @@ def test_books_that_differ_from_the_nodes_are_not_restored(
 ) -> None:
     take(path, backups, lambda: AppliedBooks(FOUNDING, LAST, "the memory of a node that went wrong"))
 
-    with pytest.raises(CorruptionError, match="those in the memory of n1 had"):
+    with pytest.raises(CorruptionError, match="the one in the memory of n1 had"):
         restore(backups, backups.history(CLUSTER).recipe(LAST), cluster(tmp_path), 0, sizes=SIZES)
 
     # As the message says.
-    backups.add(replace(backups.states()[0], index=LAST - 1, digest=digests[LAST - 1]))
+    backups.add(replace(backups.states()[0], index=LAST - 1, digest=digests[LAST - 1], link=UNKNOWN))
     (target / backups.history(CLUSTER).states[-1].name).unlink()
     history = backups.history(CLUSTER)
     assert restore(backups, history.recipe(history.end), cluster(tmp_path), 0, sizes=SIZES).index == LAST
@@ -222,7 +224,7 @@ def test_a_node_whose_memory_was_wrong_does_not_block_a_restore_once_another_one
 ) -> None:
     right = back_up(LAST)
 
-    backups.add(replace(right, node="n2", index=LAST - 1, digest="the memory of a node that went wrong"))
+    backups.add(replace(right, node="n2", index=LAST - 1, digest="the memory of a node that went wrong", link=UNKNOWN))
 
     recipe = backups.history(CLUSTER).recipe(LAST)
     assert restore(backups, recipe, cluster(tmp_path), 0, sizes=SIZES).index == LAST
@@ -318,7 +320,7 @@ def test_without_the_newest_snapshot_the_same_books_are_restored_from_an_older_o
         """To verify a backup is to find that."""
 
 
-def test_a_damaged_state_may_be_moved_away(
+def test_a_damaged_state_is_named_and_blocks_nothing(
     target: Path, backups: Backups, back_up: Callable[[int], SavedState]
 ) -> None:
     for index in (LAST - 1, LAST):
@@ -326,11 +328,8 @@ def test_a_damaged_state_may_be_moved_away(
     record = target / state.name
     record.write_bytes(record.read_bytes()[:-1])
 
-    with pytest.raises(CorruptionError, match=f"{state.name} in the backup is damaged.* Move it away"):
-        backups.history(CLUSTER)
-    record.unlink()
-
     assert backups.history(CLUSTER).end == LAST
+    assert list(backups.damage) == [state.name]
 
 
 def test_a_gap_in_the_log_is_named() -> None:
@@ -460,7 +459,7 @@ def test_damage_to_earlier_points_in_time_is_found_on_request(
         back_up(index)
     assert command("backup", "verify", "--all").exit_code == ExitCode.OK
 
-    oldest = min(target.glob("log-*/*"))
+    oldest = min(file for file in target.glob("log-*/**/*") if file.is_file())
     oldest.write_bytes(oldest.read_bytes()[:-1])
 
     assert command("backup", "verify").exit_code == ExitCode.OK
@@ -474,3 +473,113 @@ def test_the_command_finds_a_point_by_a_transfer_and_by_its_time(
     back_up(LAST)
 
     assert json.loads(command("restore", "--dry-run", *point).stdout)["transfers"] == 300
+
+
+def test_foreign_files_and_another_clusters_damage_block_nothing(
+    target: Path, backups: Backups, back_up: Callable[[int], SavedState], command: Callable[..., Result]
+) -> None:
+    other = replace(back_up(LAST), cluster_id="other")
+    backups.add(other)
+    assert command("backup", "verify").exit_code == ExitCode.REFUSED
+    (target / other.name).write_bytes(b"rot")
+    for founding in (f"other-{FOUNDING}", f"{CLUSTER}-{FOUNDING}"):
+        (target / f"end-{founding}").mkdir()
+    (target / f"end-other-{FOUNDING}/heir").write_bytes(b"rot")
+    for folder in [each for each in target.rglob("*") if each.is_dir()]:
+        for name in ("Thumbs.db", "lease-x", "0 copy", "v.txt", "zz~"):
+            (folder / name).write_bytes(b"foreign")
+
+    verified = command("backup", "verify")
+
+    assert {one["cluster_id"]: one["is_good"] for one in json.loads(verified.stdout)} == {CLUSTER: True, "other": False}
+    for words in (["backup", "list"], ["backup", "status"], ["restore"]):
+        assert command(*words).exit_code == ExitCode.OK
+    assert obsolete(backups, CLUSTER, keep_days=1, now_ns=0) == {}
+
+
+def test_another_block_takes_the_place_of_a_damaged_one(target: Path) -> None:
+    backups, entries = Backups(FolderStore(target)), [Entry(index, 1, b"\0x") for index in range(1, 10)]
+    long = backups.put_entries(CLUSTER, FOUNDING, entries)
+    short = [backups.put_entries(CLUSTER, FOUNDING, entries[at : at + 3]) for at in (0, 3, 6)]
+    recipe = History(CLUSTER, FOUNDING, [], backups.log(CLUSTER, FOUNDING).since(0)).recipe(9)
+    (target / long.name).write_bytes(b"rot")
+
+    assert list(backups.entries(recipe)) == entries
+
+    (target / short[2].name).unlink()
+    with pytest.raises(CorruptionError, match="--to-index 6"):
+        list(backups.entries(recipe))
+
+
+@pytest.mark.parametrize("first", [5, 7], ids=["overlapping", "adjacent"])
+def test_the_logs_of_two_copies_of_a_cluster_are_not_spliced(target: Path, first: int) -> None:
+    """They differ from entry 4 on. Both have a leader's empty entry at 6, which is the same."""
+    backups = Backups(FolderStore(target))
+    one, other = (
+        [Entry(index, 1, b"\1" if index == 6 else b"\0" + tag * (index > 3)) for index in range(1, 10)]
+        for tag in (b"a", b"b")
+    )
+    backups.put_entries(CLUSTER, FOUNDING, one[:6])
+    backups.put_entries(CLUSTER, FOUNDING, other[first - 1 :], (), link(UNKNOWN, other[: first - 1]))
+    history = History(CLUSTER, FOUNDING, [], backups.log(CLUSTER, FOUNDING).since(0))
+
+    with pytest.raises(CorruptionError, match="two different logs at entry 6"):
+        list(backups.entries(history.recipe(9)))
+    assert list(backups.entries(history.recipe(6))) == one[:6]
+
+
+def test_a_backup_now_refuses_to_continue_another_log(backups: Backups, back_up: Callable[[int], SavedState]) -> None:
+    backups.put_entries(CLUSTER, FOUNDING, [Entry(LAST - 1, 1, b"\0another")])
+
+    with pytest.raises(Rejected, match="older copies or clones"):
+        back_up(LAST)
+
+
+def test_a_damaged_note_of_the_key_stops_only_writers_with_another_key(
+    tmp_path: Path, target: Path, back_up: Callable[[int], SavedState]
+) -> None:
+    open_to_write(target.as_uri(), tmp_path / "backup.key")
+    back_up(LAST)
+    (target / "key/recipient").write_bytes(b"age1rot")
+
+    open_to_write(target.as_uri(), tmp_path / "backup.key")
+    with pytest.raises(ConfigError, match="key/recipient says so"):
+        open_to_write(target.as_uri(), None)
+
+
+def test_a_backup_that_fails_does_not_set_the_key_of_the_target(tmp_path: Path, target: Path) -> None:
+    config = tmp_path / "cluster.toml"
+    config.write_text(render_local(cluster_id=CLUSTER, ports=free_pairs(3)))
+
+    done = CliRunner().invoke(root, ["backup", "now", "--config", str(config), "--to", target.as_uri()])
+
+    assert (done.exit_code, list(target.iterdir())) == (ExitCode.USAGE, [])
+
+
+def test_a_copy_gets_a_folder_and_a_cluster_file_of_its_own(
+    tmp_path: Path, target: Path, back_up: Callable[[int], SavedState], command: Callable[..., Result]
+) -> None:
+    back_up(LAST)
+    with (tmp_path / "cluster.toml").open("a") as config:
+        config.write(f'[backup]\ntarget = "{target.as_uri()}"\n')
+    into = ["--into", str(tmp_path / "copy")]
+
+    assert command("restore", *into).exit_code == ExitCode.USAGE
+    made = command("restore", "--copy", *into)
+
+    assert (made.exit_code, "raftpay up --data" in made.stderr) == (ExitCode.OK, True), made.output
+    copy = load(tmp_path / "copy/cluster.toml")
+    assert (copy.backup, read_identity(copy.node("n1").data)) == (None, (CLUSTER, "n1"))
+    assert not (tmp_path / "n1").exists()
+    assert command("restore", "--copy", *into).exit_code == ExitCode.USAGE
+
+
+def test_a_restore_names_the_cluster_that_it_replaces_and_does_not_advise_to_repeat_a_mistake(
+    back_up: Callable[[int], SavedState], command: Callable[..., Result]
+) -> None:
+    back_up(LAST)
+
+    told = " ".join(command("restore", "--before", "t30-4").stderr.split())
+
+    assert f"replaces {CLUSTER} (bootstrap id {FOUNDING}" in told
+    assert "Send them again" not in told

@@ -103,7 +103,7 @@ def test_the_last_state_stays_however_old_it_is(backups: Backups) -> None:
     expire(backups, "pay-1", keep_days=3, now_ns=history.last_ns + 10_000 * DAY_NS)
 
     assert backups.history(*KEY).end == 4
-    assert set(before) - set(backups.sizes(history)) == {
+    assert set(before) - set(backups.sizes(backups.history(*KEY))) == {
         history.states[0].name,
         *(name for name in before if name.startswith("snapshots") and name.endswith("1")),
     }

@@ -4,14 +4,16 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from raftpay.config import render_local
-from raftpay.errors import CorruptionError
+from raftpay.errors import CorruptionError, Rejected, StorageError
 from raftpay.ops.ports import free_pairs
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.expiring import expire
 from raftpay.recovery.heirs import Succession
 from raftpay.recovery.store import FolderStore
+from raftpay.recovery.timelines import DAMAGED_HEIR
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.recovery.test_expiring import DAY_NS, put_state
@@ -59,5 +61,42 @@ def test_a_flipped_bit_names_no_other_heir(backups: Backups, tmp_path: Path) -> 
     (path,) = tmp_path.glob("end-*/heir")
     path.write_bytes(b"9" + path.read_bytes()[1:])
 
+    assert backups.history(CLUSTER).heir == DAMAGED_HEIR
     with pytest.raises(CorruptionError, match="heir in the backup is damaged"):
+        Succession(backups.store, CLUSTER, FIRST).heir()
+
+
+def test_the_line_of_successors_leads_past_one_that_never_backed_up(backups: Backups) -> None:
+    Succession(backups.store, CLUSTER, HEIR).claim(9)
+    put_state(backups, 2, 4, 20, 9)
+
+    assert backups.history(CLUSTER).founding_id == 9
+
+
+def test_of_two_clusters_that_back_up_side_by_side_none_is_chosen_in_silence(tmp_path: Path) -> None:
+    backups = Backups(FolderStore(tmp_path / "other"))
+    (tmp_path / "other").mkdir()
+    for day, founding in ((1, FIRST), (2, HEIR), (3, FIRST), (4, HEIR)):
+        put_state(backups, day, 1, day, founding)
+
+    with pytest.raises(Rejected, match="choose one with --founding"):
         backups.history(CLUSTER)
+
+
+def test_a_restored_ledger_that_nobody_has_opened_is_not_the_newest(tmp_path: Path) -> None:
+    backups = Backups(FolderStore(tmp_path))
+    put_state(backups, 1, 4, 9, FIRST)
+    backups.add(replace(backups.states()[0], founding_id=HEIR, taken_ns=2 * DAY_NS, is_unopened=True))
+
+    assert backups.history(CLUSTER).founding_id == FIRST
+
+
+def test_no_successor_is_believed_only_beside_the_own_lease(tmp_path: Path) -> None:
+    class Forgetful(FolderStore):
+        def put_new(self, name: str, data: bytes) -> bool:
+            return True
+
+    with pytest.raises(StorageError, match="contradictory"):
+        Succession(Forgetful(tmp_path), CLUSTER, FIRST).watch(30.0)
+    assert Succession(FolderStore(tmp_path), CLUSTER, FIRST).watch(30.0) == 0
+    assert Succession(FolderStore(tmp_path), CLUSTER, FIRST).leases_s() == [30.0]
