@@ -73,6 +73,7 @@ def result_value(event_id: str, result: Result, timestamp: int) -> dict[str, Any
         "is_ok": result.is_ok,
         "class": result.result_class.value,
         "iso_reason": result.iso_reason,
+        "iso_status_reason": result.iso_status_reason,
         "sentence": result.sentence,
         "timestamp": timestamp,
     }

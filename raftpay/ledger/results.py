@@ -21,12 +21,15 @@ class ResultClass(Enum):
 
 
 OK, DEFINITE, STATE = ResultClass.OK, ResultClass.DEFINITE, ResultClass.STATE
+# NOOR and ARDT are return and cancellation reasons. The status reason RF01 means a reference that is not unique.
+_NO_STATUS_REASONS = ("NOOR", "ARDT", "RF01")
 
 
 class Result(IntEnum):
     """A result. Rows of the subclasses: number, class, ISO 20022 reason, sentence.
 
-    The reason is from the code set ExternalStatusReason1Code, or None if no code there has the result's meaning.
+    iso_reason: the nearest ISO 20022 reason code. Programs match on it, so it never changes, although not all are
+        status reasons: for a status report use `iso_status_reason`.
     """
 
     _value_: int
@@ -49,6 +52,11 @@ class Result(IntEnum):
     def wire_name(self) -> str:
         """The name as shown by fronts and the CLI."""
         return self.name.lower()
+
+    @property
+    def iso_status_reason(self) -> str | None:
+        """The code in ISO 20022's ExternalStatusReason1Code, as in a pain.002; None if none has this meaning."""
+        return None if self.iso_reason in _NO_STATUS_REASONS else self.iso_reason
 
     @property
     def is_ok(self) -> bool:
@@ -128,7 +136,7 @@ class CreateTransferResult(Result):
     IMPORTED_EVENT_TIMESTAMP_MUST_NOT_ADVANCE = 7, DEFINITE, "DT01", (
         "An imported event must be in the past: give it a timestamp before the ledger's time.")
     RESERVED_FLAG = 8, DEFINITE, None, "Clear the flag bits that have no meaning for a transfer in this release."
-    ID_INVALID = 9, DEFINITE, None, (
+    ID_INVALID = 9, DEFINITE, "RF01", (
         "Give an id of 1 to 64 printable ASCII characters without spaces; a UUIDv7 is a good one.")
     EXISTS_WITH_DIFFERENT_FLAGS = 10, DEFINITE, "AM05", _taken("different flags")
     EXISTS_WITH_DIFFERENT_TARGET_ID = 11, DEFINITE, "AM05", _taken("a different target_id")
@@ -154,9 +162,9 @@ class CreateTransferResult(Result):
         "Debit and credit account are the same: name two different accounts.")
     TARGET_ID_MUST_BE_EMPTY = 25, DEFINITE, None, (
         "Leave target_id empty: only a post, a void or a reversal has a target.")
-    TARGET_ID_MUST_NOT_BE_EMPTY = 26, DEFINITE, None, "Name in target_id the transfer to post, void or reverse."
-    TARGET_ID_INVALID = 27, DEFINITE, None, "Give a target_id of 1 to 64 printable ASCII characters without spaces."
-    TARGET_ID_MUST_BE_DIFFERENT = 28, DEFINITE, None, (
+    TARGET_ID_MUST_NOT_BE_EMPTY = 26, DEFINITE, "NOOR", "Name in target_id the transfer to post, void or reverse."
+    TARGET_ID_INVALID = 27, DEFINITE, "NOOR", "Give a target_id of 1 to 64 printable ASCII characters without spaces."
+    TARGET_ID_MUST_BE_DIFFERENT = 28, DEFINITE, "NOOR", (
         "The target_id is the transfer's own id: name an earlier transfer.")
     TIMEOUT_RESERVED_FOR_PENDING_TRANSFER = 29, DEFINITE, None, (
         "Leave timeout_s 0: only a transfer flagged PENDING can expire.")
@@ -176,9 +184,9 @@ class CreateTransferResult(Result):
         "your own in each currency.")
     TRANSFER_MUST_HAVE_THE_SAME_CURRENCY_AS_ACCOUNTS = 37, DEFINITE, "AM03", (
         "The currency is not that of the accounts: correct it, or leave it empty.")
-    PENDING_TRANSFER_NOT_FOUND = 38, STATE, None, (
+    PENDING_TRANSFER_NOT_FOUND = 38, STATE, "NOOR", (
         "The pending transfer does not exist: create it first or correct target_id, then use a new id.")
-    PENDING_TRANSFER_NOT_PENDING = 39, DEFINITE, None, (
+    PENDING_TRANSFER_NOT_PENDING = 39, DEFINITE, "NOOR", (
         "The target was not created with PENDING: only a pending transfer can be posted or voided; to send a posted "
         "one back, use REVERSAL.")
     PENDING_TRANSFER_HAS_DIFFERENT_DEBIT_ACCOUNT = 40, DEFINITE, "AC02", (
@@ -193,17 +201,17 @@ class CreateTransferResult(Result):
         "The amount is more than was reserved: post at most that, and make another transfer for the rest.")
     PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT = 45, DEFINITE, "AM09", (
         "A void releases the whole reserved amount: leave amount out, or give exactly that.")
-    PENDING_TRANSFER_ALREADY_POSTED = 46, DEFINITE, None, (
+    PENDING_TRANSFER_ALREADY_POSTED = 46, DEFINITE, "ARDT", (
         "The pending transfer has been posted already, so nothing is left to post or void: to send the money back, "
         "reverse the post.")
-    PENDING_TRANSFER_ALREADY_VOIDED = 47, DEFINITE, None, (
+    PENDING_TRANSFER_ALREADY_VOIDED = 47, DEFINITE, "ARDT", (
         "The pending transfer has been voided already and its reservation released: make a new transfer to move the "
         "money.")
     PENDING_TRANSFER_EXPIRED = 48, DEFINITE, "TM01", (
         "The pending transfer has expired and its reservation is released: make a new transfer to move the money.")
-    REVERSED_TRANSFER_NOT_FOUND = 49, STATE, None, (
+    REVERSED_TRANSFER_NOT_FOUND = 49, STATE, "NOOR", (
         "The transfer to reverse does not exist: create it first or correct target_id, then use a new id.")
-    REVERSED_TRANSFER_NOT_POSTED = 50, DEFINITE, None, (
+    REVERSED_TRANSFER_NOT_POSTED = 50, DEFINITE, "NOOR", (
         "The target moved nothing: void a pending transfer instead, or reverse the transfer that posted it.")
     EXCEEDS_REVERSIBLE_AMOUNT = 51, STATE, "AM02", (
         "All reversals together would exceed the transfer: reverse at most what is left of it, under a new id.")

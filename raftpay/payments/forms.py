@@ -86,7 +86,7 @@ _WHY: Final = {
     ),
     int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED): Why(
         "pending_transfer_already_voided",
-        None,
+        "ARDT",
         "The amount was reserved, and somebody has voided the reservation since. To reserve the amount again, put the "
         "line in another file, with a new id if it has one",
     ),

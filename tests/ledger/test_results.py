@@ -108,7 +108,8 @@ def test_each_result_has_a_sentence_that_says_what_to_do(result: Result) -> None
 
 @pytest.mark.parametrize("result", ALL, ids=full_name)
 def test_a_reason_code_is_one_of_iso_20022_or_absent(result: Result) -> None:
-    assert result.iso_reason is None or result.iso_reason in STATUS_REASONS
+    assert result.iso_reason in {None, "NOOR", "ARDT", "RF01", *STATUS_REASONS}
+    assert result.iso_status_reason == (result.iso_reason if result.iso_reason in STATUS_REASONS else None)
     assert result.iso_reason is None or result.wire_name not in ("created", "exists", "done")
 
 
