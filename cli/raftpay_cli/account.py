@@ -81,7 +81,7 @@ def create(
         flags |= AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
     limit = 0 if overdraft_limit is None else _limit(overdraft_limit, currency, is_minor=minor)
     event = Account(account_id, currency, code=code, flags=int(flags), reference=reference, overdraft_limit=limit)
-    with open_client(settings) as client:
+    with open_client(settings, follows_switch=True) as client:
         outcome = client.create_accounts([event])[0]
         if outcome.is_ok:
             settings.settle(f"The account {account_id} is open.")
@@ -97,7 +97,7 @@ def create(
 @pass_settings
 def show_account(settings: Settings, account_id: str) -> int:
     """Show the account ID: status, limits, balances."""
-    with open_client(settings) as client:
+    with open_client(settings, follows_switch=True) as client:
         record = client.lookup_accounts([account_id])[0]
     if record is None:
         return not_found("account", account_id, settings)
@@ -115,7 +115,7 @@ def show_account(settings: Settings, account_id: str) -> int:
 def list_accounts(settings: Settings, prefix: str, currency: str | None, status: str | None, limit: int) -> int:
     """List accounts in order of creation."""
     query = AccountsQuery(prefix=prefix, currency=currency, status=status)  # type: ignore[arg-type]  # a Choice of these
-    with open_client(settings) as client:
+    with open_client(settings, follows_switch=True) as client:
         records, has_more = collect(
             lambda wanted, cursor: client.list_accounts(structs.replace(query, limit=wanted, cursor=cursor)), limit
         )
@@ -149,7 +149,7 @@ def unfreeze(settings: Settings, account_id: str) -> int:
 @pass_settings
 def limit(settings: Settings, account_id: str, amount: str, minor: bool) -> int:
     """Set how far below zero the account ID may go, such as 500.00."""
-    with open_client(settings) as client:
+    with open_client(settings, follows_switch=True) as client:
         record = client.lookup_accounts([account_id])[0]
     if record is None:
         return not_found("account", account_id, settings)
@@ -169,7 +169,7 @@ def _limit(text: str, currency: str, *, is_minor: bool) -> int:
 def _operate(
     settings: Settings, action: OperatorAction, account_id: str, *, done: str, overdraft_limit: int = 0
 ) -> int:
-    with open_client(settings) as client:
+    with open_client(settings, follows_switch=True) as client:
         outcome = client.operate(action, account_id, overdraft_limit=overdraft_limit)
         if outcome.is_ok:
             settings.settle(f"{account_id} is {done}.")

@@ -15,7 +15,9 @@ from raftpay.client import Client
 from raftpay.ledger.records import QUERY_LIMIT_MAX, AccountRecord, BalanceRecord, Page, TransferRecord
 from raftpay.ledger.results import Result
 from raftpay.ledger.types import AccountFlag, TransferFlag
+from raftpay.ops.routes import ledger_addresses, try_status
 from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import say
 from raftpay_cli.root import complain
 from raftpay_cli.settings import Settings
 
@@ -24,12 +26,13 @@ T = TypeVar("T")
 
 
 @contextlib.contextmanager
-def open_client(settings: Settings) -> Iterator[Client]:
+def open_client(settings: Settings, *, follows_switch: bool = False) -> Iterator[Client]:
     """A client for the cluster selected by the global options.
 
     With --local it knows one node only: answers from several would not fit together, as they are not equally old.
+    follows_switch: see `payment_addresses`.
     """
-    addresses = settings.addresses()
+    addresses = payment_addresses(settings) if follows_switch and not settings.is_local else settings.addresses()
     with Client(
         addresses[:1] if settings.is_local else addresses,
         deadline_s=settings.deadline_s,
@@ -37,6 +40,19 @@ def open_client(settings: Settings) -> Iterator[Client]:
         read="local" if settings.is_local else "linearizable",
     ) as client:
         yield client
+
+
+def payment_addresses(settings: Settings) -> list[str]:
+    """Where payments go: with --address also to a standby, once it takes over. Warns if that is a test copy."""
+    certificate = settings.certificate()
+    if len(settings.given_addresses) > 1:
+        addresses = ledger_addresses(list(settings.named_addresses().values()), certificate=certificate)
+    else:
+        addresses = settings.addresses()
+    status = try_status(addresses[0], certificate) if addresses else None
+    if status is not None and status.epoch.is_copy:
+        say("This cluster is a test copy: its payments are not real.")
+    return addresses
 
 
 def collect(ask: Callable[[int, str], Page[T]], limit: int) -> tuple[list[T], bool]:

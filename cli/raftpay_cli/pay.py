@@ -18,6 +18,7 @@ from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
 from raftpay_cli.command import Command, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.interrupts import stopping
+from raftpay_cli.ledger import payment_addresses
 from raftpay_cli.output import emit, say
 from raftpay_cli.pay_progress import progress
 from raftpay_cli.pay_summary import check_tables, early_ending, tables, value
@@ -102,6 +103,8 @@ def pay(settings: Settings, /, file: Path, **given: Any) -> int:
 
     The same file never pays twice, on whatever machine. If it is unclear what a changed file means, nothing is sent,
     and you are told what to decide. Lines with new ids are new payments, whatever else they say.
+
+    To follow a switch to a standby, give --address for the nodes of both clusters.
     """
     return _bring_in(settings, _options(settings, file, Noun.PAYMENTS, given), given)
 
@@ -128,7 +131,7 @@ def _options(settings: Settings, file: Path, noun: Noun, given: dict[str, Any]) 
     is_run_given = click.get_current_context().get_parameter_source("run") is ParameterSource.COMMANDLINE
     return PayOptions(
         path=file,
-        addresses=() if given["check"] else settings.addresses(),
+        addresses=() if given["check"] else payment_addresses(settings),
         certificate=None if given["check"] else settings.certificate(),
         noun=noun,
         workers=given["workers"],
@@ -167,7 +170,7 @@ def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) ->
     in_ledger = summary.created + summary.exists
     told = f"{options.path}: {in_ledger} lines are known to be in the ledger, {summary.rejected} were rejected."
     if summary.ending == "done_before":
-        told = f"{options.path}: everything was done before, and nothing was done now."
+        told = f"{options.path}: already done; nothing changed."
     code = settings.settle(told, _exit_code(summary))
     emit(value(options, summary), is_json=settings.is_json, table=lambda: tables(options, summary))
     if summary.ending not in ("done", "done_before"):

@@ -23,7 +23,7 @@ def early_ending(options: PayOptions, summary: Summary) -> str:
     elif summary.ending == "refused":
         why = f"Stopped: the cluster refused {summary.trouble}."
     else:
-        why = f"Stopped: no majority accepted anything for {options.patience_s:g} s ({summary.trouble})."
+        why = f"Stopped: the cluster accepted nothing for {options.patience_s:g} s ({summary.trouble})."
     unknown = "Some of the other lines may be in the ledger as well. " if summary.may_have_happened else ""
     command = shlex.join(["raftpay", *sys.argv[1:]])
     return (

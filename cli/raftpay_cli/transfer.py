@@ -10,10 +10,11 @@ import click
 from rich.text import Text
 
 from raftpay.client import Client, new_id
-from raftpay.errors import ClientError, ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.errors import BooksRestored, ClientError, ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.types import Transfer, TransferFlag
 from raftpay.payments import money
+from raftpay.payments.register import AFTER_LOSS, is_restored
 from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency
 from raftpay_cli.command import ShortGroup, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -106,7 +107,7 @@ def create(
         raise click.UsageError("--id is empty, as if a variable were not set: give an id, or leave the option out")
     target, flags = _flags(options)
     asked = _sort_words(words, currency, has_target=bool(target), is_void=bool(flags & TransferFlag.VOID_PENDING))
-    with open_client(settings) as client:
+    with open_client(settings, follows_switch=True) as client:
         with _doubted(transfer_id):
             unit = _unit(client, asked, target)
             # Whoever is limited to accounts of their own has to name the debited one.
@@ -134,8 +135,8 @@ def create(
 @click.argument("transfer_id", metavar="ID")
 @pass_settings
 def show_transfer(settings: Settings, transfer_id: str) -> int:
-    """Show the transfer ID as it is in the books."""
-    with open_client(settings) as client:
+    """Show the transfer ID as it is in the ledger."""
+    with open_client(settings, follows_switch=True) as client:
         record = client.lookup_transfers([transfer_id])[0]
     if record is None:
         code = not_found("transfer", transfer_id, settings)
@@ -189,7 +190,9 @@ def _doubted(given_id: str | None) -> Iterator[None]:
     except (NotCommitted, Rejected) as error:
         if given_id is None:
             raise
-        raise OutcomeUnknown(f"{error}\nNothing was sent now. {_again(given_id)}") from error
+        raise OutcomeUnknown(
+            f"{error}\nThis run sent nothing, but an earlier one may have. {_again(given_id)}"
+        ) from error
 
 
 def _unit(client: Client, asked: _Asked, target: str) -> str:
@@ -240,9 +243,12 @@ def _send(settings: Settings, client: Client, event: Transfer, *, is_given: bool
         # A given id may be from an earlier run, whose attempt can still arrive.
         outcome = client.create_transfers([event], sent_before=is_given)[0]
         if outcome.is_ok:
-            settings.settle(f"The transfer {event.id} is in the books.")
+            settings.settle(f"The transfer {event.id} is in the ledger.")
+    except BooksRestored as error:
+        raise NotCommitted(f"{error.args[0]}. {AFTER_LOSS}. {_again(event.id)}") from error
     except OutcomeUnknown as error:
-        raise OutcomeUnknown(f"{error}\n{_again(event.id)}") from error
+        told = f"{error.args[0]}. {AFTER_LOSS}." if is_restored(error) else error
+        raise OutcomeUnknown(f"{told}\n{_again(event.id)}") from error
     except KeyboardInterrupt:
         if settings.done is None:
             say(f"It may have happened. {_again(event.id)}")
@@ -264,7 +270,7 @@ def _again(transfer_id: str) -> str:
 
 
 def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:
-    """The transfer in the books. It has already happened, so an error here must not suggest otherwise."""
+    """The transfer in the ledger. It has already happened, so an error here must not suggest otherwise."""
     try:
         return client.lookup_transfers([transfer_id])[0]
     except ClientError as error:

@@ -22,6 +22,7 @@ import msgspec
 
 from raftpay.errors import OutcomeUnknown
 from raftpay.payments.lines import Batch
+from raftpay.payments.register import after_loss
 from raftpay.payments.teller import LINK_BYTES_MAX, Start
 from raftpay.wire.rpc import RpcDecoder, RpcError, RpcResponse, encode_request
 
@@ -257,10 +258,7 @@ class Crew:
     def _fail(self, batch: Batch, failure: RpcError) -> None:
         batch.may_have_happened |= failure.code == "unknown"
         if failure.code == "restored":
-            raise OutcomeUnknown(
-                f"{failure.message}. What this file has lost is paid if you run the same command again, and nothing is "
-                "paid twice in the ledger"
-            )
+            raise after_loss(failure.message)
         heapq.heappush(self._again, (batch.number, batch))
         if failure.code == "invalid":
             self._refusal = f"lines {batch.lines[0]}-{batch.lines[-1]}: {failure.message}"
@@ -275,7 +273,7 @@ class Crew:
         if self._trouble and now - self._trouble_told_at >= TROUBLE_TOLD_EVERY_S:
             self._trouble_told_at = now
             self._on_notice(
-                f"no majority accepted anything for {now - self._answered_at:.0f} s ({self._trouble}); "
+                f"the cluster has accepted nothing for {now - self._answered_at:.0f} s ({self._trouble}); "
                 f"retrying for up to {self._options.patience_s:g} s"
             )
 

@@ -49,6 +49,11 @@ _DAYS: Final = 6
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _RUN: Final = "run:"
+# The ledger cannot know what was done elsewhere on the strength of a payment that it has lost.
+AFTER_LOSS: Final = (
+    "Before you go on, ask the operator whether `raftpay reconcile` will bring lost payments back. One that is sent "
+    "again is booked once, but do not pay out again what was already paid out"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,15 +321,30 @@ class Register:
             await self._client.create_transfers(notes)
 
 
+def is_restored(error: BaseException | None) -> bool:
+    """Whether the error comes from a ledger that may have lost payments since this client first met it."""
+    return error is not None and (isinstance(error, BooksRestored) or is_restored(error.__cause__))
+
+
+def after_loss(found: str) -> OutcomeUnknown:
+    """The error for a run during which the ledger was restored or a standby promoted. found: what showed it."""
+    return OutcomeUnknown(
+        f"the ledger was restored or a standby was promoted while this file was sent, so lines that were confirmed may "
+        f"be missing ({found}). {AFTER_LOSS}. Then run the same command again: it sends the missing lines"
+    )
+
+
 @contextmanager
 def before_payments() -> Iterator[None]:
     """Says that nothing was sent now. But without the records nobody knows whether an earlier run has made payments."""
     try:
         yield
     except ClientError as error:
-        if isinstance(error, Rejected) and not isinstance(error, BooksRestored):
+        if is_restored(error):
+            raise after_loss(error.args[0]) from error
+        if isinstance(error, Rejected):
             raise ConfigError(f"nothing was sent now: the cluster refused {error}") from error
         raise OutcomeUnknown(
-            f"nothing was sent now; whether the file was paid before could not be found out: {error}. "
+            f"this run sent nothing, and could not find out whether the file was paid before: {error}. "
             "Run the same command again"
         ) from error

@@ -20,7 +20,7 @@ from raftpay.payments.ids import SeenIds
 from raftpay.payments.lines import Batch, Rejection
 from raftpay.payments.opening import Opened, copy_of, form_of, open_file, refuse_repeated, sheet_of
 from raftpay.payments.options import Noun, PayOptions
-from raftpay.payments.register import Register, Run
+from raftpay.payments.register import Register, Run, after_loss, is_restored
 from raftpay.payments.report import Report
 from raftpay.payments.summary import Acknowledgement, Summary
 from raftpay.payments.teller import Start
@@ -197,6 +197,23 @@ class PayRun:
                 summary.ending = "done_before"
         if run is not None and summary.ending == "done":
             await self._finish(Register(client, content=run.content, name=run.file), run)
+        elif summary.ending == "done" and summary.workers_replaced:
+            await self._check_accounts(opened, client)
+
+    async def _check_accounts(self, opened: Opened, client: AsyncClient) -> None:
+        """A worker that replaced another does not notice that the ledger has lost accounts meanwhile."""
+        count, confirmed = 0, self.summary.created + self.summary.exists
+        try:
+            for batch in opened.batches:
+                found = await client.lookup_accounts([event.id for event in batch.events])
+                count += sum(account is not None for account in found)
+        except ClientError as error:
+            raise OutcomeUnknown(
+                f"every line was answered, but the accounts cannot be looked up: {error.args[0]}. "
+                "Run the same command again"
+            ) from error
+        if count < confirmed:
+            raise after_loss(f"{confirmed - count:,} accounts are gone")
 
     async def _finish(self, register: Register, run: Run) -> None:
         try:
@@ -205,6 +222,8 @@ class PayRun:
         except ClientError as error:
             # If the books were restored meanwhile, they may lack payments that were answered before. Only this client
             # has been there from the beginning to notice: a worker that replaced another knows no other books.
+            if is_restored(error):
+                raise after_loss(error.args[0]) from error
             raise OutcomeUnknown(
                 f"every line was answered, but the ledger does not confirm that this file is done: {error.args[0]}. "
                 "Run the same command again: what is missing is paid, and nothing twice"

@@ -114,7 +114,9 @@ class Teller:
             return
         found = await self._client.lookup_transfers([transfers[place].id for place in doubtful], deadline_s=deadline_s)
         for place, record in zip(doubtful, found, strict=True):
-            assert record is not None, f"{transfers[place].id} exists and is not found"
+            if record is None:
+                # A standby was promoted between the two requests. The next write is told so.
+                raise OutcomeUnknown(f"{transfers[place].id} was in the ledger a moment ago", "Send the same again")
             numbers[place] = self._second_look(record, numbers[place])
 
     def _is_doubtful(self, sent: Transfer, number: int) -> bool:

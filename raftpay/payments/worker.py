@@ -16,8 +16,9 @@ from typing import Final
 import msgspec
 
 from raftpay.client import AsyncClient
-from raftpay.errors import BooksRestored, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import Account, Transfer
+from raftpay.payments.register import is_restored
 from raftpay.payments.teller import LINK_BYTES_MAX, Start, Teller
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_error, encode_response
 
@@ -45,7 +46,7 @@ class Worker:
         except NotCommitted as error:
             return encode_error(batch.message_id, "unavailable", str(error))
         except (OutcomeUnknown, Rejected) as error:
-            if isinstance(error, BooksRestored) or isinstance(error.__cause__, BooksRestored):
+            if is_restored(error):
                 return encode_error(batch.message_id, "restored", error.args[0])
             code = "unknown" if isinstance(error, OutcomeUnknown) else "invalid"
             return encode_error(batch.message_id, code, str(error))

@@ -204,7 +204,7 @@ def test_a_transfer_whose_output_is_lost_is_made_once_and_named(
 
     (made,) = paid(cluster, reference=way)
     assert done.returncode == ExitCode.OK
-    assert way == "all closed" or f"Done: The transfer {made.id} is in the books." in done.stderr
+    assert way == "all closed" or f"Done: The transfer {made.id} is in the ledger." in done.stderr
 
 
 def test_a_new_id_is_told_before_the_transfer_is_sent_or_nothing_is(cluster: LocalCluster) -> None:
@@ -258,7 +258,7 @@ def test_ctrl_c_between_the_answer_and_its_output_ends_with_0() -> None:
     assert node.created == ["x"]
     assert waiting.returncode == ExitCode.OK
     assert stdout == ""
-    assert "Done: The transfer x is in the books." in stderr
+    assert "Done: The transfer x is in the ledger." in stderr
     assert "may have happened" not in stderr
 
 

@@ -140,7 +140,7 @@ def test_without_a_majority_the_exit_code_tells_whether_it_may_have_happened(
 
     said = capsys.readouterr().err
     assert found == code
-    assert "no majority accepted anything for 0.4 s" in said
+    assert "the cluster accepted nothing for 0.4 s" in said
     assert "To resume, run the same command again, nothing is done twice:\n  raftpay pay 'my payments.csv'" in said
     assert ("may be in the ledger as well" in said) == (code == 5)
 

@@ -189,7 +189,7 @@ def test_without_a_majority_the_run_ends_after_its_patience_and_can_be_resumed(f
         assert stopped.may_have_happened or fate is Fate.UNAVAILABLE
         assert stopped.created == paid_before == 15
         assert "as the script says" in stopped.trouble
-        assert any("no majority accepted anything for" in notice for notice in paying.notices)
+        assert any("the cluster has accepted nothing for" in notice for notice in paying.notices)
         assert (resumed.created, resumed.exists) == (LINES - paid_before, paid_before)
         assert_paid_once(node)
 
@@ -201,7 +201,7 @@ def test_where_nobody_listens_it_is_not_known_whether_the_file_was_paid_before(t
         with pytest.raises(OutcomeUnknown) as error:
             pay_file(PayOptions(payments(tmp_path), [f"{host}:{port}"], deadline_s=0.5, patience_s=0.5))
 
-    assert str(error.value).startswith("nothing was sent now; whether the file was paid before could not be found out")
+    assert str(error.value).startswith("this run sent nothing, and could not find out whether the file was paid")
 
 
 def test_ctrl_c_while_the_event_loop_is_made_takes_effect_behind_it(
@@ -234,7 +234,7 @@ def test_a_node_that_comes_back_within_patience_is_waited_for(tmp_path: Path) ->
         paying = Paying(
             PayOptions(payments(tmp_path), [node.address], workers=2, batch=5, deadline_s=0.2, patience_s=WAIT_S)
         )
-        paying.wait_notice("no majority accepted anything for")
+        paying.wait_notice("the cluster has accepted nothing for")
 
         node.script = lambda _: Fate.ANSWER
         summary = paying.summary()

@@ -1,0 +1,74 @@
+"""Where payments may go, given the addresses of a cluster and of its standby. Used by the commands that move money.
+
+Each cluster knows only its own members, and both may call their nodes n1, n2 and n3. So the addresses are first sorted
+by cluster. The client then finds the one that takes payments, also after a switch.
+"""
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from raftpay.errors import ConfigError, ProtocolError
+from raftpay.operations import NodeStatus
+from raftpay.ops.members import reachable_addresses
+from raftpay.ops.probe import ask_all, probe
+
+# A command that moves money should not wait long for a node that hangs.
+_TIMEOUT_S: Final = 0.5
+
+
+def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
+    """The client addresses of all clusters that keep this ledger, the active one first.
+
+    Addresses that do not answer now come last: they may be those of the standby.
+    Raises ConfigError if payments could end up in two ledgers.
+    """
+    statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
+    found = []
+    for cluster in choose_clusters({address: status for address, status in statuses.items() if status}):
+        found += reachable_addresses({address: address for address in cluster}, certificate=certificate)
+    return list(dict.fromkeys([*found, *(address for address in given if statuses[address] is None)]))
+
+
+def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
+    """The addresses, by cluster: the active one, then its standbys. Raises ConfigError."""
+    real = {address: status for address, status in statuses.items() if not status.epoch.is_copy} or statuses
+    clusters: dict[int, list[str]] = {}
+    main = None
+    for address, status in sorted(real.items(), key=lambda item: _rank(item[1]), reverse=True):
+        main = main or status
+        if status.founding_id == main.founding_id or _may_take_over(status, main):
+            clusters.setdefault(status.founding_id, []).append(address)
+        elif _leads(status) and not status.epoch.is_ended:
+            raise ConfigError(
+                f"there are two ledgers: one at {clusters[main.founding_id][0]}, another at {address}. "
+                "Nothing was sent: give only the addresses of the cluster that you mean, and of its standby"
+            )
+    return list(clusters.values())
+
+
+def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
+    """The status of the node at this address; None if it does not tell."""
+    try:
+        return probe(address, timeout_s=_TIMEOUT_S, certificate=certificate)
+    except ProtocolError:
+        return None
+
+
+def _rank(status: NodeStatus) -> tuple[bool, bool, bool, int, int]:
+    return _is_active(status), not status.epoch.is_ended, _leads(status), status.epoch.number, status.applied_index
+
+
+def _leads(status: NodeStatus) -> bool:
+    return status.is_ready and status.has_quorum
+
+
+def _is_active(status: NodeStatus) -> bool:
+    return _leads(status) and status.epoch.is_open and not status.epoch.is_ended
+
+
+def _may_take_over(other: NodeStatus, main: NodeStatus) -> bool:
+    """Whether payments may go on in the other cluster: it is a standby of the same ledger, or main is its standby."""
+    if other.following is not None:
+        return other.epoch.origin_id in (main.founding_id, main.epoch.origin_id)
+    return main.following is not None and main.epoch.origin_id == other.founding_id
