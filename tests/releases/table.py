@@ -1,0 +1,124 @@
+"""The releases that the present code keeps its promises to, and how to run their real code.
+
+Their source is kept in sources/, so that the tests need no git history. It runs on the pure-Python ledger, with the
+libraries of the present environment. To add a release, add a row to RELEASES and run
+
+    git archive COMMIT raftpay cli | xz -9e > tests/releases/sources/COMMIT.tar.xz
+"""
+
+import json
+import os
+import subprocess
+import sys
+import tarfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from raftpay.config import render_local
+from raftpay.ops.local import LocalCluster
+from raftpay.ops.ports import free_pairs
+
+HERE: Final = Path(__file__).resolve().parent
+DEADLINE_S: Final = 120
+
+
+@dataclass(frozen=True)
+class Release:
+    """payments: its documented module for paying files. needs_found: its clusters wait for `raftpay found`.
+
+    rolls: its nodes and clients talk to present nodes.
+    changed: patterns for the facts of its surface that a later release contradicts.
+    """
+
+    commit: str
+    payments: str = "raftpay.payments"
+    needs_found: bool = True
+    has_backup: bool = True
+    rolls: bool = True
+    changed: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return self.commit
+
+
+FIRST: Final = Release(
+    "a4edf80",
+    "raftpay.ops.pay",
+    needs_found=False,
+    has_backup=False,
+    rolls=False,
+    changed=(
+        # Programs read a Summary and do not make one.
+        r"Summary\(\w+\) is argument",
+    ),
+)
+RELEASES: Final = (FIRST, Release("ca7468e"))
+
+
+@dataclass(frozen=True)
+class Code:
+    """A folder with raftpay/ and cli/."""
+
+    root: Path
+
+    @property
+    def environment(self) -> dict[str, str]:
+        # A safe path keeps the working directory out, which may be the present source.
+        return {"PYTHONPATH": f"{self.root}{os.pathsep}{self.root / 'cli'}", "PYTHONSAFEPATH": "1"}
+
+    def start(self, folder: Path, *steps: list[Any]) -> subprocess.Popen[str]:  # Any: what json carries
+        """Start user.py in the folder. A step is the name of one of its functions, and the arguments."""
+        return subprocess.Popen(
+            [sys.executable, HERE / "user.py", self.root, json.dumps(steps)],
+            cwd=folder,
+            env=os.environ | self.environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+        )
+
+    def run(self, folder: Path, *steps: list[Any]) -> list[Any]:  # Any: what json carries
+        """What the steps return."""
+        return finish(self.start(folder, *steps))
+
+
+PRESENT: Final = Code(HERE.parent.parent)
+
+
+def finish(user: subprocess.Popen[str]) -> list[Any]:  # Any: what json carries
+    """Close the program's input, and return what its steps have returned."""
+    with user:
+        try:
+            printed, said = user.communicate(timeout=3 * DEADLINE_S)
+        finally:
+            user.kill()
+    assert user.returncode == 0, said
+    return list(json.loads(printed.splitlines()[-1]))
+
+
+def unpack(release: Release, folder: Path) -> Code:
+    with tarfile.open(HERE / "sources" / f"{release.commit}.tar.xz") as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(folder)
+    return Code(folder)
+
+
+class Nodes(LocalCluster):
+    """Three nodes, each of any release. Nothing is started or bootstrapped by itself."""
+
+    def __init__(self, folder: Path, settings: str = "") -> None:
+        folder.mkdir()
+        # Short stops; and no election merely because the machine is busy.
+        raft = "[raft]\ntransfer_timeout_s = 0.5\nelection_timeout_min_s = 0.8\nelection_timeout_max_s = 1.6\n"
+        (folder / "cluster.toml").write_text(render_local(cluster_id="test", ports=free_pairs(3)) + raft + settings)
+        self._next_environment = PRESENT.environment
+        super().__init__(folder, environment=self._next_environment)
+        self.open()
+
+    def run(self, code: Code, *names: str) -> None:
+        """Start these nodes, or all, with that code."""
+        self._next_environment.update(code.environment)
+        for name in names or self.names:
+            self.start_node(name)

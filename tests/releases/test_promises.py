@@ -1,0 +1,248 @@
+"""The two promises, against the real code of each release: its programs keep working, and what it stored opens."""
+
+import re
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from packaging.version import Version
+
+import raftpay
+from raftpay import Client
+from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, Release, finish
+
+CodeOf = Callable[[Release], Code]
+MakeNodes = Callable[..., Nodes]
+
+HEADER = "debit_account,credit_account,amount,currency\n"
+WAGES = HEADER + "bank,staff,1.00,EUR\n" * 7
+# What `go_on` of user.py is told.
+RESULTS = [
+    "exists",
+    "id_already_failed",
+    "credit_account_frozen",
+    "exceeds_reversible_amount",
+    "created",
+    "created",
+    "created",
+    "pending_transfer_already_posted",
+]
+# A script. "@" stands for a prefix, so that it can run more than once on a ledger.
+SCRIPT = """
+    account create @a EUR --no-overdraft --code 3 --reference r
+    account create @b EUR --overdraft-limit 5.00
+    account show @a
+    account show nobody
+    account list --prefix @ --limit 1
+    transfer bank @a 10.00 EUR --id @1 --code 2 --reference invoice
+    transfer bank @a 10.00 EUR --id @1 --code 2 --reference invoice # again
+    transfer @a @b 12 --id @2
+    transfer @a @b 99.00 --id @3
+    transfer @a @b 2.00 --pending --timeout 600 --id @4
+    transfer --post @4 1.00 --id @5
+    transfer --reverse @1 1.00 --id @6
+    transfer show @6
+    account freeze @b
+    account unfreeze @b
+    account limit @b 9.00
+    history @a --limit 3
+    statement @a
+    account load @accounts.csv
+    pay @payments.csv --run @
+    pay @payments.csv --check
+    member list
+    status
+    check
+    sql 'SELECT * FROM transfers ORDER BY row LIMIT 1'
+    sql 'SELECT * FROM postings LIMIT 1'
+    sql 'SELECT * FROM accounts LIMIT 1'
+    sql 'SELECT * FROM segments LIMIT 1'
+"""
+# Null or not, depending on the moment.
+FLEETING = ("clock_offset_s", "match_index", "common_index")
+
+
+@pytest.fixture
+def target(tmp_path: Path) -> str:
+    """The URL of an empty backup target."""
+    (tmp_path / "target").mkdir()
+    return (tmp_path / "target").as_uri()
+
+
+def script(folder: Path, prefix: str) -> list[Any]:  # Any: what json carries
+    """The step that runs SCRIPT, whose files are written."""
+    (folder / f"{prefix}accounts.csv").write_text(f"id,currency\n{prefix}loaded,EUR\n")
+    (folder / f"{prefix}payments.csv").write_text(f"{HEADER}bank,{prefix}a,1.50,EUR\nbank,{prefix}nobody,2,EUR\n")
+    return ["commands", [line.strip().replace("@", prefix) for line in SCRIPT.strip().splitlines()]]
+
+
+def shapes(answers: dict[str, Any], prefix: str) -> set[str]:  # Any: what json carries
+    """The exit code of each line of the script, and the keys of its JSON with their types."""
+
+    def walk(path: str, value: object) -> Iterator[str]:
+        yield path
+        if value is not None and not path.endswith(FLEETING):
+            yield f"{path} is {'float' if type(value) is int and path.endswith('_s') else type(value).__name__}"
+        for key, inner in value.items() if isinstance(value, dict) else ():
+            yield from walk(f"{path}.{key}", inner)
+        for inner in value if isinstance(value, list) else ():
+            yield from walk(f"{path}[]", inner)
+
+    return {
+        f"{line.replace(prefix, '@')}: {fact}"
+        for line, answer in answers.items()
+        for fact in (f"exit {answer['exit']}", *walk("", answer["json"]))
+    }
+
+
+def lost(release: Release, before: set[str], now: set[str]) -> list[str]:
+    return sorted(fact for fact in before - now if not any(re.search(each, fact) for each in release.changed))
+
+
+def bootstrap(release: Release, old: Code, nodes: Nodes) -> None:
+    nodes.run(old)
+    old.run(nodes.directory, ["must", *(["found"] if release.needs_found else [])], ["open_accounts"])
+
+
+def credited(nodes: Nodes, account: str) -> int:
+    with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
+        (found,) = client.lookup_accounts([account])
+    assert found is not None
+    return found.credits_posted
+
+
+def wait_sealed(nodes: Nodes) -> None:
+    def is_sealed() -> bool | None:
+        return (
+            all(any((node.data / "archive").glob("*-transfers.parquet")) for node in nodes.config.nodes.values())
+            or None
+        )
+
+    nodes.wait(is_sealed, DEADLINE_S, "history is not sealed")
+
+
+def test_the_version_is_newer_than_that_of_the_releases_before(code_of: CodeOf) -> None:
+    """Else `pip install --upgrade` does nothing."""
+    texts = [(code_of(release).root / "raftpay/__init__.py").read_text() for release in RELEASES]
+    released = [re.findall(r'__version__ = "(.*)"', text)[0] for text in texts]
+
+    assert max(map(Version, released)) < Version(raftpay.__version__)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_every_name_flag_and_key_of_a_release_is_still_there(release: Release, code_of: CodeOf, tmp_path: Path) -> None:
+    (before,), (now,) = (code.run(tmp_path, ["surface", release.payments]) for code in (code_of(release), PRESENT))
+
+    assert {"raftpay pay --run VALUE", "raftpay.Client.lookup_accounts(read)", "exit.USAGE = 2"} <= set(before)
+    assert lost(release, set(before), set(now)) == []
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_what_a_release_stored_opens_and_its_scripts_go_on(
+    release: Release, code_of: CodeOf, make_nodes: MakeNodes, target: str
+) -> None:
+    """One test, because filling a cluster is what costs."""
+    old, nodes = code_of(release), make_nodes("ledger")
+    folder, read = nodes.directory, ["read_ledger", ["early-", "late-"]]
+    (folder / "wages.csv").write_text(WAGES)
+    bootstrap(release, old, nodes)
+    old.run(folder, ["pay_kinds", "early-"], ["pay_bulk"], ["pay_kinds", "late-"])
+    wait_sealed(nodes)
+    backup = [f"backup now --to {target}"] if release.has_backup else []
+    paid, answers, stored, _ = old.run(
+        folder, ["pay_half", release.payments, "wages.csv"], script(folder, "old-"), read, ["must", *backup]
+    )
+    assert 0 < paid < 7
+    assert stored["bulk"][0] > 100
+    # One node leaves its last entries only in its journal; the others take a snapshot.
+    nodes.kill("n3")
+    if not release.rolls:
+        nodes.run(PRESENT, "n3")
+        told = nodes.wait(
+            lambda: ((status := nodes.probe("n3")) and status.waits_for) or None, DEADLINE_S, "n3 is silent"
+        )
+        assert "which runs an older release" in told
+        nodes.kill("n3")
+    nodes.stop_node("n1")
+    nodes.stop_node("n2")
+
+    nodes.run(PRESENT)
+    nodes.wait_ready(timeout_s=DEADLINE_S)
+    go_on = [read, ["go_on", "early-"], ["go_on", "late-"], ["must", f"pay {folder / 'wages.csv'}"]]
+    found, early, late, _, new_answers, _ = PRESENT.run(
+        folder, *go_on, script(folder, "new-"), ["must", "check --deep"]
+    )
+
+    assert (found, early, late) == (stored, RESULTS, RESULTS)
+    assert credited(nodes, "staff") == 700
+    assert lost(release, shapes(answers, "old-"), shapes(new_answers, "new-")) == []
+    if release.rolls:
+        (late_answers,) = old.run(folder, script(folder, "mixed-"))
+        assert lost(release, shapes(answers, "old-"), shapes(late_answers, "mixed-")) == []
+    if release.has_backup:
+        nodes.kill_all()
+        restored = restore(make_nodes, target)
+        assert PRESENT.run(restored.directory, *go_on)[:3] == [stored, RESULTS, RESULTS]
+        assert credited(restored, "staff") == 700
+
+
+def restore(make_nodes: MakeNodes, target: str) -> Nodes:
+    """A running cluster of the present code with the ledger of that backup."""
+    nodes = make_nodes("restored")
+    PRESENT.run(nodes.directory, ["must", f"backup verify --from {target}", f"restore --from {target}"])
+    nodes.run(PRESENT)
+    PRESENT.run(nodes.directory, ["must", "open --yes"])
+    return nodes
+
+
+@pytest.mark.parametrize("release", [release for release in RELEASES if release.rolls], ids=str)
+def test_a_cluster_is_upgraded_node_by_node_under_load(
+    release: Release, code_of: CodeOf, make_nodes: MakeNodes, target: str
+) -> None:
+    old, nodes = code_of(release), make_nodes("ledger", f'[backup]\ntarget = "{target}"\n')
+    folder = nodes.directory
+    bootstrap(release, old, nodes)
+    wait_backed_up(nodes)
+    standby = make_nodes("standby", f'[standby]\nsource = "{target}"\n')
+    old.run(standby.directory, ["must", f"restore --from {target}"])
+    # Standbys are upgraded first: an old one may not be able to read what a new node backs up.
+    standby.run(PRESENT)
+    payer = old.start(folder, ["pay_steadily"])
+    try:
+        for name in nodes.names:
+            before = credited(nodes, "till")
+            nodes.stop_node(name)
+            nodes.run(PRESENT, name)
+            # `check` compares the digests of old and new nodes.
+            PRESENT.run(
+                folder, ["must", f"node ready --name {name}"], ["pay_kinds", name], ["go_on", name], ["must", "check"]
+            )
+            nodes.wait(lambda: credited(nodes, "till") > before or None, DEADLINE_S, "nobody pays")  # noqa: B023 - called at once
+    finally:
+        (count,) = finish(payer)
+    read = ["read_ledger", nodes.names]
+    (stored,) = PRESENT.run(folder, read)
+
+    assert credited(nodes, "till") == count
+    assert [status and status.version for status in map(nodes.probe, nodes.names)] == [raftpay.__version__] * 3
+    with Client(standby.addresses, deadline_s=DEADLINE_S, read="local") as client:
+        last = [f"cent-{count - 1}"]
+        standby.wait(lambda: client.lookup_transfers(last)[0], DEADLINE_S, "the standby lags", pause_s=0.25)
+    standby.kill_all()
+    wait_backed_up(nodes)
+    nodes.kill_all()
+    assert PRESENT.run(restore(make_nodes, target).directory, read) == [stored]
+
+
+def wait_backed_up(nodes: Nodes) -> None:
+    """Wait until the continuous backup has everything that was acknowledged before this call."""
+    begun = time.monotonic()
+
+    def is_current() -> bool | None:
+        elapsed_s = time.monotonic() - begun
+        found = [status.shipping for status in map(nodes.probe, nodes.names) if status and status.shipping]
+        return any(each.is_shipping and each.behind_s + 1 < elapsed_s for each in found) or None
+
+    nodes.wait(is_current, DEADLINE_S, "the backup is stalled", pause_s=0.25)
