@@ -99,3 +99,9 @@ def test_any_text_is_an_amount_or_refused(text: str, currency: str) -> None:
 
     assert 0 <= minor <= AMOUNT_MAX
     assert text.isascii()
+
+
+@pytest.mark.parametrize("currency", ["XAU", "XDR", "XTS", "XXX"])
+def test_a_code_without_a_minor_unit_is_not_called_unknown(currency: str) -> None:
+    with pytest.raises(money.AmountError, match=rf"^ISO 4217 gives {currency} no number of decimals.*Declare it$"):
+        money.check_listed(currency, otherwise="Declare it")

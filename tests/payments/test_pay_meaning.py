@@ -734,3 +734,13 @@ def test_patience_counts_from_the_first_question_on(office: Office) -> None:
 
     assert office.pay(SALARIES, "--patience", "0.2") == 5
     assert "no answer within 0.2 s" in office.said
+
+
+def test_a_transfer_that_meets_a_restored_ledger_is_not_called_refused(office: Office) -> None:
+    office.node.script = lambda _: Fate.RESTORED
+    words = ["transfer", "firm", "ann", "1.00", "EUR"]
+
+    for more, code in (([], 4), (["--id", "t"], 5)):
+        assert office.run([*words, *more]) == code
+        assert "do not pay out again" in office.said
+        assert "Run the same command again with --id" in office.said

@@ -6,12 +6,13 @@ import socket
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 
 from raftpay.errors import ConfigError, OutcomeUnknown
-from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts
+from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, Ledger
 from raftpay.payments import Acknowledgement, Noun, PayOptions, PayRun, Summary, crew, pay_file
 from tests.payments.scripted_node import WAIT_S, Fate, ScriptedNode
 from tests.payments.thread_worker import workers_on_threads
@@ -340,7 +341,7 @@ def test_a_file_is_paid_only_if_the_ledger_confirms_it_at_the_end(tmp_path: Path
             return fate if len(node.created) == LINES else Fate.ANSWER
 
         node.are_notes_scripted, node.script = True, end
-        with pytest.raises(OutcomeUnknown, match="Run the same command again"):
+        with pytest.raises(OutcomeUnknown, match=r"[Rr]un the same command again"):
             pay_file(options(path, node, workers=1, patience_s=0.5))
         node.script = lambda _: Fate.ANSWER
         again = pay_file(options(path, node))
@@ -374,3 +375,19 @@ def test_answers_tell_when_and_how_much(tmp_path: Path) -> None:
     assert answers[-1].position == answers[-1].size == path.stat().st_size
     assert 0 < summary.longest_gap_s <= summary.seconds
     assert summary.rate == pytest.approx((LINES + 1) / summary.seconds)
+
+
+@pytest.mark.usefixtures("on_threads")
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_accounts_that_are_lost_while_a_worker_is_replaced_are_missed(tmp_path: Path, is_lost: bool) -> None:
+    path = tmp_path / "accounts.csv"
+    path.write_text("id,currency\n" + "".join(f"a{number},EUR\n" for number in range(4)))
+    with ScriptedNode(lambda number: Fate.SILENCE if number == 2 else Fate.ANSWER) as node:
+        paying = Paying(PayOptions(path, [node.address], noun=Noun.ACCOUNTS, batch=2, deadline_s=WAIT_S))
+        node.wait(lambda: node.requests == 2, "the second batch is sent")
+
+        node.ledger = Ledger() if is_lost else node.ledger
+        paying.run.processes[0].kill()
+
+        with pytest.raises(OutcomeUnknown, match="2 accounts are gone") if is_lost else nullcontext():
+            assert paying.summary().created == 4
