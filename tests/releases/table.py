@@ -65,7 +65,8 @@ class Code:
     @property
     def environment(self) -> dict[str, str]:
         # A safe path keeps the working directory out, which may be the present source.
-        return {"PYTHONPATH": f"{self.root}{os.pathsep}{self.root / 'cli'}", "PYTHONSAFEPATH": "1"}
+        path = f"{self.root}{os.pathsep}{self.root / 'cli'}"
+        return {"PYTHONPATH": path, "PYTHONSAFEPATH": "1", "PYTHONDONTWRITEBYTECODE": ""}
 
     def start(self, folder: Path, *steps: list[Any]) -> subprocess.Popen[str]:  # Any: what json carries
         """Start user.py in the folder. A step is the name of one of its functions, and the arguments."""

@@ -172,7 +172,7 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
     nodes.wait_ready(timeout_s=DEADLINE_S)
     go_on = [read, ["go_on", "early-"], ["go_on", "late-"], ["must", f"pay {folder / 'wages.csv'}"]]
     found, early, late, _, new_answers, _ = PRESENT.run(
-        folder, *go_on, script(folder, "new-"), ["must", "check --deep"]
+        folder, *go_on, script(folder, "new-"), ["must", "check --deep --data n3"]
     )
 
     assert (found, early, late) == (stored, RESULTS, RESULTS)
@@ -191,7 +191,7 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
 def restore(make_nodes: MakeNodes, target: str) -> Nodes:
     """A running cluster of the present code with the ledger of that backup."""
     nodes = make_nodes("restored")
-    PRESENT.run(nodes.directory, ["must", f"backup verify --from {target}", f"restore --from {target}"])
+    PRESENT.run(nodes.directory, ["must", f"restore --from {target}"])
     nodes.run(PRESENT)
     PRESENT.run(nodes.directory, ["must", "open --yes"])
     return nodes
@@ -219,7 +219,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
             PRESENT.run(
                 folder, ["must", f"node ready --name {name}"], ["pay_kinds", name], ["go_on", name], ["must", "check"]
             )
-            nodes.wait(lambda: credited(nodes, "till") > before or None, DEADLINE_S, "nobody pays")  # noqa: B023 - called at once
+            nodes.wait(lambda: credited(nodes, "till") > before or None, DEADLINE_S, "nobody pays", pause_s=0.2)  # noqa: B023 - called at once
     finally:
         (count,) = finish(payer)
     read = ["read_ledger", nodes.names]
@@ -233,6 +233,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
     standby.kill_all()
     wait_backed_up(nodes)
     nodes.kill_all()
+    PRESENT.run(folder, ["must", f"backup verify --all --from {target}"])
     assert PRESENT.run(restore(make_nodes, target).directory, read) == [stored]
 
 

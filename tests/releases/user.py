@@ -124,9 +124,11 @@ def read_ledger(prefixes: list[str]) -> dict:
         return None if record is None else [getattr(record, field) for field in fields.split()]
 
     with connect() as client:
+        accounts = client.list_accounts(AccountsQuery()).items
         bulk = [row(one, TRANSFER) for one in client.lookup_transfers([str(n) for n in range(0, BULK, 997)])]
         return {
-            "accounts": [row(one, ACCOUNT) for one in client.list_accounts(AccountsQuery()).items],
+            # Opening a restored ledger is recorded in accounts of the ledger's own.
+            "accounts": [row(one, ACCOUNT) for one in accounts if not one.id.startswith("raftpay ")],
             "kinds": [row(one, TRANSFER) for one in client.lookup_transfers([p + k for p in prefixes for k in KINDS])],
             "bulk": [sum(map(bool, bulk)), hashlib.sha256(json.dumps(bulk).encode()).hexdigest()],
             "history": [
