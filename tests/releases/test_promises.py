@@ -55,11 +55,13 @@ SCRIPT = """
     member list
     status
     check
-    sql 'SELECT * FROM transfers ORDER BY row LIMIT 1'
-    sql 'SELECT * FROM postings LIMIT 1'
-    sql 'SELECT * FROM accounts LIMIT 1'
-    sql 'SELECT * FROM segments LIMIT 1'
 """
+# The columns of all views in one query, because each query replays the journal.
+VIEWS = ("transfers", "postings", "accounts", "segments")
+SQL = "sql 'SELECT {} FROM {}'".format(
+    ", ".join(f'COLUMNS({view}.*) AS "{view}.\\0"' for view in VIEWS),
+    ", ".join(f"(FROM {view} LIMIT 1) {view}" for view in VIEWS),
+)
 # Null or not, depending on the moment.
 FLEETING = ("clock_offset_s", "match_index", "common_index")
 
@@ -71,11 +73,11 @@ def target(tmp_path: Path) -> str:
     return (tmp_path / "target").as_uri()
 
 
-def script(folder: Path, prefix: str) -> list[Any]:  # Any: what json carries
+def script(folder: Path, prefix: str, *more: str) -> list[Any]:  # Any: what json carries
     """The step that runs SCRIPT, whose files are written."""
     (folder / f"{prefix}accounts.csv").write_text(f"id,currency\n{prefix}loaded,EUR\n")
     (folder / f"{prefix}payments.csv").write_text(f"{HEADER}bank,{prefix}a,1.50,EUR\nbank,{prefix}nobody,2,EUR\n")
-    return ["commands", [line.strip().replace("@", prefix) for line in SCRIPT.strip().splitlines()]]
+    return ["commands", [line.strip().replace("@", prefix) for line in [*SCRIPT.strip().splitlines(), *more]]]
 
 
 def shapes(answers: dict[str, Any], prefix: str) -> set[str]:  # Any: what json carries
@@ -152,10 +154,11 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
     wait_sealed(nodes)
     backup = [f"backup now --to {target}"] if release.has_backup else []
     paid, answers, stored, _ = old.run(
-        folder, ["pay_half", release.payments, "wages.csv"], script(folder, "old-"), read, ["must", *backup]
+        folder, ["pay_half", release.payments, "wages.csv"], script(folder, "old-", SQL), read, ["must", *backup]
     )
     assert 0 < paid < 7
     assert stored["bulk"][0] > 100
+    assert "postings.transfer_id" in answers[SQL]["json"], answers[SQL]
     # One node leaves its last entries only in its journal; the others take a snapshot.
     nodes.kill("n3")
     if not release.rolls:
@@ -172,7 +175,7 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
     nodes.wait_ready(timeout_s=DEADLINE_S)
     go_on = [read, ["go_on", "early-"], ["go_on", "late-"], ["must", f"pay {folder / 'wages.csv'}"]]
     found, early, late, _, new_answers, _ = PRESENT.run(
-        folder, *go_on, script(folder, "new-"), ["must", "check --deep --data n3"]
+        folder, *go_on, script(folder, "new-", SQL), ["must", "check --deep --data n3"]
     )
 
     assert (found, early, late) == (stored, RESULTS, RESULTS)
@@ -180,6 +183,7 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
     assert lost(release, shapes(answers, "old-"), shapes(new_answers, "new-")) == []
     if release.rolls:
         (late_answers,) = old.run(folder, script(folder, "mixed-"))
+        del answers[SQL]
         assert lost(release, shapes(answers, "old-"), shapes(late_answers, "mixed-")) == []
     if release.has_backup:
         nodes.kill_all()
