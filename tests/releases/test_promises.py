@@ -60,7 +60,7 @@ SCRIPT = """
 VIEWS = ("transfers", "postings", "accounts", "segments")
 SQL = "sql 'SELECT {} FROM {}'".format(
     ", ".join(f'COLUMNS({view}.*) AS "{view}.\\0"' for view in VIEWS),
-    ", ".join(f"(FROM {view} LIMIT 1) {view}" for view in VIEWS),
+    ", ".join(f"(FROM {view} ORDER BY 1 LIMIT 1) {view}" for view in VIEWS),
 )
 # Null or not, depending on the moment.
 FLEETING = ("clock_offset_s", "match_index", "common_index")
@@ -158,7 +158,7 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
     )
     assert 0 < paid < 7
     assert stored["bulk"][0] > 100
-    assert "postings.transfer_id" in answers[SQL]["json"], answers[SQL]
+    assert "postings.transfer_id" in answers[SQL]["json"][0], answers[SQL]
     # One node leaves its last entries only in its journal; the others take a snapshot.
     nodes.kill("n3")
     if not release.rolls:
