@@ -77,8 +77,9 @@ def restore(
     raftpay restore --from file:///mnt/backup --copy --into test-copy
     raftpay restore --from file:///mnt/backup --to-time 2026-01-31T12:00:00Z
     """
-    points = sum(option is not None for option in (to_index, to_time, before))
-    if points > 1:
+    given = {"--to-index": to_index, "--to-time": to_time, "--before": before}
+    points = [f"{option} {value}" for option, value in given.items() if value is not None]
+    if len(points) > 1:
         raise click.UsageError("--to-index, --to-time and --before exclude each other")
     if into is not None and not is_copy:
         raise click.UsageError("--into makes a test copy: add --copy")
@@ -104,7 +105,10 @@ def restore(
     if dry_run:
         books = preview(backups, found, now_ns, sizes=_SIZES, on_damage=say)
     else:
-        books = restore_cluster(backups, found, config, now_ns, sizes=_SIZES, on_damage=say, is_copy=is_copy)
+        point = "".join(points)
+        books = restore_cluster(
+            backups, found, config, now_ns, sizes=_SIZES, on_damage=say, is_copy=is_copy, point=point
+        )
         if into is not None:
             save_durably(RealDisk(into), CONFIG_NAME, text.encode())
         settings.settle(f"The ledger is restored up to entry {index:,}.")
@@ -114,7 +118,7 @@ def restore(
     elif is_standby and not dry_run:
         say("Start the nodes: they follow what is backed up from now on. See `raftpay standby status`")
     else:
-        say(advice(books, is_restored=not dry_run, is_rewound=index < history.end))
+        say(advice(books, is_restored=not dry_run, is_rewound=bool(points)))
         if not dry_run:
             say(_replacing(history))
     return ExitCode.OK
@@ -215,12 +219,12 @@ def described(books: Restored) -> Iterator[tuple[str, str]]:
 
 
 def advice(books: Restored, *, is_restored: bool, is_rewound: bool = False) -> str:
-    """is_rewound: the backup goes on, and the operator has chosen an earlier point."""
+    """is_rewound: the operator has chosen an earlier point."""
     # Entry times are 0 in a ledger that has never had an account.
     after = f"after {moment(books.time)}" if books.time else "since the cluster began"
     missing = (
         f"Payments made {after} are left out. Do not send them all again, which would repeat what you are undoing: "
-        "`raftpay reconcile` lists them."
+        "`raftpay reconcile --old URL --mistake ID --csv lost.csv` brings back those that do not depend on the mistake."
         if is_rewound
         else f"Payments acknowledged {after} may be missing. Send them again under the same ids: none is paid twice."
     )

@@ -22,6 +22,7 @@ from raftpay.storage.disk import Disk
 from raftpay.storage.files import finish
 from raftpay.storage.hard_state import HardStateFile, draw_incarnation
 from raftpay.storage.records import cluster_hash
+from raftpay.storage.restore_point import save_restore_point
 from raftpay.storage.snapshots import SnapshotHeader, Written
 
 
@@ -57,9 +58,11 @@ def restore(
     sizes: WindowSizes,
     on_damage: Callable[[str], None] | None = None,
     is_copy: bool = False,
+    point: str = "",
 ) -> Restored:
     """Begin a new cluster with the books of a backup. on_damage: see `rebuilt`. is_copy: see `fill`.
 
+    point: see `begin_with`.
     Raises like `begin_with`, and CorruptionError if the backups are damaged, with the directories still empty.
     """
     data = next(iter(config.nodes.values())).data
@@ -67,7 +70,7 @@ def restore(
     is_volume = data.is_dir() and (os.path.ismount(data) or not os.access(data.parent, os.W_OK))
     scratch = data if is_volume else data.parent
     books = rebuilt(backups, recipe, scratch, sizes, on_damage=on_damage)
-    return begin_with(recipe.cluster_id, books, config, now_ns, is_copy=is_copy)
+    return begin_with(recipe.cluster_id, books, config, now_ns, is_copy=is_copy, point=point)
 
 
 def begin_with(
@@ -77,10 +80,12 @@ def begin_with(
     now_ns: int,
     *,
     is_copy: bool = False,
+    point: str = "",
 ) -> Restored:
     """Fill the data directories of all nodes of the cluster file, which must be empty.
 
     rebuilding: gives the books, once it is known that there is room for them.
+    point: the option that chose an earlier point, for `raftpay reconcile`; "" for none.
     Raises DataDirectoryError if a directory is not empty; Rejected if the books are another cluster's.
     """
     if config.cluster_id != cluster_id:
@@ -107,6 +112,8 @@ def begin_with(
         disks = {name: directory.disk for name, directory in directories.items()}
         fill(disks, members, books, is_standby=config.standby is not None, is_copy=is_copy)
         for name, directory in directories.items():
+            if point:
+                save_restore_point(directory.disk, point)
             directory.assign(config.cluster_id, name)
         return _described(books, now_ns)
 

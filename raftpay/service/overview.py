@@ -13,6 +13,7 @@ from raftpay.replica.replica import Replica
 from raftpay.service.openings import described
 from raftpay.service.protection import Protection
 from raftpay.storage.disk import RealFile
+from raftpay.storage.restore_point import read_restore_point
 
 
 class Overview:
@@ -20,6 +21,7 @@ class Overview:
         self._config, self._name = config, name
         self._raft, self._ledger, self._scrubbing = replica.raft, replica.ledger, replica.scrubbing
         self._machine, self._protection = replica.machine, protection
+        self._restored_to = read_restore_point(replica.disk)
         self._started = time.monotonic()
 
     def shipping(self) -> ShippingInfo | None:
@@ -100,6 +102,7 @@ class Overview:
             following=self.following(),
             is_compiled=native.IS_COMPILED,
             usage=UsageInfo(time.process_time(), raft.sent_bytes, RealFile.written_bytes),
+            restored_to=self._restored_to,
             data_directory=str(self._config.nodes[self._name].data),
             pid=os.getpid(),
         )

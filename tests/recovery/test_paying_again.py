@@ -34,6 +34,7 @@ def test_the_gap_is_filled_and_nothing_is_paid_twice(tmp_path: Path) -> None:
             raftpay("restore", "--config", str(restored), "--from", url, "--to-index", str((first + last) // 2))
             with LocalCluster(restored.parent) as new:
                 new.wait_ready()
+                assert new.wait_answer("n1").restored_to == f"--to-index {(first + last) // 2}"
                 raftpay("open", "--config", str(restored), "--yes")
 
                 # A program that still runs would pay again what it does not find.

@@ -190,18 +190,29 @@ def test_the_new_books_are_not_compared_with_their_own_backup(tmp_path: Path) ->
         assert (found.exit_code, json.loads(found.stdout)["transfers"]["lost"]["count"]) == (ExitCode.REFUSED, 20)
 
 
-def test_a_restore_before_a_mistake_is_not_undone_by_what_reconcile_prints(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_backup", [True, False])
+def test_a_restore_before_a_mistake_is_not_undone_by_what_reconcile_prints(tmp_path: Path, is_backup: bool) -> None:
     url, config, _ = backed_up(tmp_path)
     assert raftpay("restore", "--config", str(config), "--from", url, "--before", "t50-0").exit_code == 0
-    words = ["reconcile", "--old", url, "--new", str(load(config).nodes["n1"].data), "--csv"]
+    words = [
+        "reconcile",
+        "--old",
+        url if is_backup else str(tmp_path / "n1"),
+        "--new",
+        str(load(config).nodes["n1"].data),
+        "--csv",
+    ]
 
     unnamed = raftpay(*words, str(tmp_path / "all.csv"))
     named = raftpay(*words, str(tmp_path / "rest.csv"), "--mistake", "t50-*")
+    denied = raftpay(*words, str(tmp_path / "none.csv"), "--no-mistake")
 
     assert (unnamed.exit_code, "raftpay pay" in unnamed.stderr, "--mistake" in unnamed.stderr) == (1, False, True)
     assert (column(tmp_path / "all.csv", "id"), set(column(tmp_path / "all.decide.csv", "command"))) == ([], {""})
-    assert f"raftpay pay {tmp_path / 'rest.csv'}" in named.stderr
-    assert column(tmp_path / "rest.csv", "id") == [f"t51-{number}" for number in range(10)]
+    # The disk does not know that its last entry is committed.
+    rest = column(tmp_path / ("rest.csv" if is_backup else "rest.decide.csv"), "id")
+    assert (named.exit_code, rest) == (ExitCode.REFUSED, [f"t51-{number}" for number in range(10)])
+    assert (denied.exit_code, "would pay t50-0 again" in denied.stderr) == (ExitCode.USAGE, True)
 
 
 def test_books_of_two_clusters_are_not_compared(tmp_path: Path) -> None:
