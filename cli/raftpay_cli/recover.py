@@ -107,7 +107,7 @@ def apply(settings: Settings, file: Path, url: str | None, identity: Path | None
     books = carry_out(planned, config, time.time_ns(), sizes=_SIZES)
     settings.settle(f"The ledger as of log entry {books.index:,} is in the new directories.")
     emit(msgspec.to_builtins(books), is_json=settings.is_json, table=lambda: [facts(described(books))])
-    for line in _after(checks, config):
+    for line in filter(None, [planned.caution, *_after(checks, config)]):
         say(line)
     say(advice(books, is_restored=True))
     return ExitCode.OK
@@ -132,9 +132,9 @@ def _about(check: BackupCheck, made: Plan) -> str:
     match check.reach:
         case Reach.FURTHER:
             return (
-                f"The backup at {check.target} may have payments that these disks lack: {check.found}. Restore it "
-                f"instead: `{restore}`, with --identity if it is encrypted. Only if that fails, apply the plan with "
-                "--ignore-backup."
+                f"The backup at {check.target} may have payments that these disks lack: {check.found}. Stop all old "
+                f"nodes, and restore it instead: `{restore}`, with --identity if it is encrypted. Only if that fails, "
+                "apply the plan with --ignore-backup."
             )
         case Reach.REPLACED:
             return (
@@ -155,6 +155,8 @@ def _about(check: BackupCheck, made: Plan) -> str:
 
 
 def _next_steps(made: Plan, out: Path) -> Iterator[str]:
+    if made.caution:
+        yield made.caution
     if found := obstacles(made.backups):
         yield from (_about(check, made) for check in found)
         return

@@ -22,6 +22,8 @@ from raftpay.recovery.backups import Backups, History, open_backups
 from raftpay.recovery.rebuilding import Rebuilt
 from raftpay.recovery.restoring import Restored, begin_with
 from raftpay.recovery.survivors import Survey, has_entry, survey, surviving_books, transfers_after
+from raftpay.recovery.timelines import DAMAGED_HEIR
+from raftpay.replica.epochs import Epoch
 
 
 class Reach(StrEnum):
@@ -53,6 +55,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     complete_until: ledger time; nothing that was acknowledged up to then is missing there.
     doubtful: all later transfers in those books, which may or may not have been committed.
     backups: the targets that the disks were compared with.
+    caution: why another cluster may have the live ledger, by what the disks say; "" if they had it.
     """
 
     found: Survey
@@ -60,6 +63,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     complete_until: int
     doubtful: list[TransferRecord]
     backups: list[BackupCheck] = []
+    caution: str = ""
 
 
 def make_plan(paths: Sequence[Path], sizes: WindowSizes) -> Plan:
@@ -77,6 +81,7 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes) -> Plan:
             digest=books.replica.ledger.state_digest(),
             complete_until=books.complete_until,
             doubtful=transfers_after(books.replica.ledger, books.complete_until),
+            caution=_caution(books.replica.machine.epoch),
         )
 
 
@@ -85,7 +90,7 @@ def check_backup(found: Survey, target: str, identity: Path | None) -> BackupChe
     try:
         backups = open_backups(target, identity)
         try:
-            history = backups.history(found.cluster_id, found.founding_id)
+            history = backups.history(found.cluster_id, found.founding_id, is_whole=False)
         except Rejected:
             return BackupCheck(target, Reach.ABSENT, "it has no backup of this cluster")
         return BackupCheck(target, *_reach(found, backups, history))
@@ -106,15 +111,29 @@ def obstacles(checks: Sequence[BackupCheck]) -> list[BackupCheck]:
 def _reach(found: Survey, backups: Backups, history: History) -> tuple[Reach, str]:
     end, best = history.end, found.best
     if history.heir:
-        return Reach.REPLACED, f"another cluster, {history.heir:x}, has taken over from this one"
+        return Reach.REPLACED, _replaced(history.heir)
     if end > best.last_index:
         return Reach.FURTHER, f"it reaches log entry {end:,}, the disks only {best.last_index:,}"
-    if history.cut_off:
-        return Reach.UNKNOWN, history.cut_off
+    if history.cut_off or history.damage:
+        return Reach.UNKNOWN, history.cut_off or history.damage[0]
     # A deposed leader's log may be longer than the backup, and end with entries that were never committed.
     if end > found.committed_index and not has_entry(best, end, _last_term(backups, history)):
         return Reach.FURTHER, f"it has a committed log entry {end:,}, where the disks have one that never was"
     return Reach.COVERED, f"it ends with log entry {end:,}, which the disks have"
+
+
+def _replaced(heir: int) -> str:
+    return "another cluster has taken over" + ("" if heir == DAMAGED_HEIR else f" (bootstrap id {heir:x})")
+
+
+def _caution(epoch: Epoch) -> str:
+    if epoch.is_open or epoch.is_copy:
+        return ""
+    found = _replaced(epoch.heir) if epoch.heir else "they are a standby's, or of a restored cluster that never opened"
+    return (
+        f"These disks do not have the live ledger: {found}. Use the live cluster, or restore its backup. Recover them "
+        "only if both are gone for good, or there will be two ledgers."
+    )
 
 
 def _last_term(backups: Backups, history: History) -> int:

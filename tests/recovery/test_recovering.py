@@ -259,4 +259,17 @@ def test_a_cluster_with_a_successor_is_not_recovered_even_with_another_target(tm
 
     refused = raftpay("recover", "apply", str(tmp_path / "plan.json"), "--ignore-backup", *config)
 
-    assert (refused.exit_code, "abc, has taken over" in refused.stderr) == (ExitCode.REFUSED, True)
+    assert (refused.exit_code, "taken over (bootstrap id abc)" in refused.stderr) == (ExitCode.REFUSED, True)
+
+
+@pytest.mark.parametrize("words", [[], ["--copy"]])
+def test_disks_that_never_had_the_live_ledger_do_not_pass_for_it(tmp_path: Path, words: list[str]) -> None:
+    config = backed_up(tmp_path)
+    assert raftpay("restore", "--from", (tmp_path / "backup").as_uri(), *config, *words).exit_code == ExitCode.OK
+    new = parse(render_local(cluster_id=CLUSTER, ports=free_pairs(3)), tmp_path / "new" / "cluster.toml")
+
+    plan = make_plan([tmp_path / "n1"], WindowSizes())
+    carry_out(plan, new, 0, sizes=WindowSizes())
+
+    with surviving_books(survey([new.nodes["n1"].data]), WindowSizes()) as books:
+        assert (books.replica.machine.epoch.is_copy, "two ledgers" in plan.caution) == (bool(words), not words)

@@ -118,17 +118,17 @@ def account_for(
     course.findings.append(judge(nodes_of(cluster), payers).summary(claim, f"{made:,} made, all others were there"))
 
 
-def fill(backups: Backups, recipe: Recipe, config: ClusterConfig) -> Restored:
+def fill(backups: Backups, recipe: Recipe, config: ClusterConfig, *, is_copy: bool = False) -> Restored:
     """Restore the books into the data directories of this cluster file."""
-    return restore(backups, recipe, config, time.time_ns(), sizes=WindowSizes())
+    return restore(backups, recipe, config, time.time_ns(), sizes=WindowSizes(), is_copy=is_copy)
 
 
 def wait_backed_up(backups: Backups, cluster_id: str, founding_id: int | None, *, index: int) -> History:
     """Wait until the backup has everything up to that log entry. Raises NotCommitted."""
     give_up_at = time.monotonic() + PATIENCE_S
     while time.monotonic() < give_up_at:
-        if any(found.cluster_id == cluster_id for found in backups.histories()):
-            history = backups.history(cluster_id, founding_id)
+        if backups.histories(cluster_id, is_whole=False):
+            history = backups.history(cluster_id, founding_id, is_whole=False)
             if history.end >= index:
                 return history
         time.sleep(_PAUSE_S)

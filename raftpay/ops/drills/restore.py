@@ -1,7 +1,7 @@
 """`raftpay drill restore`: every disk of a cluster is lost, and the books come back from the backup.
 
 On clusters made for the drill the disks are lost indeed. Of a cluster in use the backup is restored into a temporary
-cluster beside it, as if it had been lost at that moment; it is only read.
+copy beside it, as if it had been lost at that moment; it is only read.
 """
 
 import time
@@ -64,14 +64,14 @@ def drill_restore_live(live: LiveNode, backups: Backups, folder: Path, course: C
     course.struck_at, course.disaster = time.monotonic(), "as if lost now"
     began_ns = time.time_ns()
     # The backup first: a payment between the two looks counts as lost, never as saved.
-    history = backups.history(live.status.cluster_id, live.status.founding_id)
+    history = backups.history(live.status.cluster_id, live.status.founding_id, is_whole=False)
     recipe = history.recipe(history.end)
     now = ask_patiently(live.leader, Operations.status, Request(), certificate=live.certificate)
     totals = ask_patiently(live.leader, Operations.trial_balance, Question(), certificate=live.certificate).totals
     # The ledger's time is that of its last entry, which may be seconds old.
     now_ns = max(now.ledger_time, began_ns)
     course.ledger = LedgerSize(now.accounts, now.transfers)
-    with recovered(folder / "restored", course, lambda config: fill(backups, recipe, config)) as found:
+    with recovered(folder / "restored", course, lambda config: fill(backups, recipe, config, is_copy=True)) as found:
         sums = {line.currency: line.debits_posted - found.sums.get(line.currency, 0) for line in totals}
     if (missing := now.transfers - found.books.transfers) > 0:
         course.lost = course.at_risk = Payments(missing, {currency: some for currency, some in sums.items() if some})
