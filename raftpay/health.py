@@ -20,7 +20,13 @@ def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
     shipping = {name: info for name, info in backups.items() if info.is_shipping}
     if not shipping:
         return "no node that answers is making the backup. Every node needs the section [backup] in its cluster file"
-    name, best = min(shipping.items(), key=lambda item: item[1].behind_s)
+    # A node that has just started does not know for how long the backup has been stalled.
+    knowing = {name: info for name, info in backups.items() if info.is_shipping and info.has_caught_up}
+    failing = next((name for name, info in backups.items() if info.problem), None)
+    if not knowing and failing is not None:
+        why = backups[failing].problem
+        return f"the backup has not caught up since {min(shipping)} started. {failing} reports: {why}"
+    name, best = min((knowing or shipping).items(), key=lambda item: item[1].behind_s)
     if best.behind_s <= BACKUP_BEHIND_S_MAX:
         return ""
     why = best.problem or "the target is too slow, or does not answer"

@@ -227,11 +227,13 @@ class ShippingInfo(Struct, frozen=True):
 
     behind_s: how long ago the backup could restore everything that the node had applied.
     problem: why it is stalled, or "".
+    has_caught_up: False if that has not been so since the node started; behind_s then counts from its start.
     """
 
     is_shipping: bool
     behind_s: float
     problem: str
+    has_caught_up: bool = True
 
 
 class EpochInfo(Struct, frozen=True):

@@ -62,7 +62,7 @@ class Shipping:
         self._now_s = asyncio.get_running_loop().time
         self._lease_s = target.config.lease_s or math.inf
         self.is_confirmed, self.fork, self.acknowledged_s = False, "", -math.inf
-        self._reach, self._complete_s = 0, self._now_s()
+        self._reach, self._complete_s, self._has_caught_up = 0, self._now_s(), False
         self._marks: list[_Mark] = []
         self._head: Block | None = None
         self._is_stale, self._is_standing_in = True, False
@@ -90,7 +90,7 @@ class Shipping:
         if not self._target.is_used or not (self._place() == 0 or self._is_standing_in):
             return ShippingInfo(is_shipping=False, behind_s=0.0, problem=self.problem)
         since_s = min(self._complete_s, self._keeping.broken_s)
-        return ShippingInfo(True, self._now_s() - since_s, self.problem or self._keeping.problem)
+        return ShippingInfo(True, self._now_s() - since_s, self.problem or self._keeping.problem, self._has_caught_up)
 
     @property
     def shipped_index(self) -> int:
@@ -170,7 +170,7 @@ class Shipping:
     def _settle(self) -> None:
         while self._marks and self._marks[0].index <= self._reach:
             mark = self._marks.pop(0)
-            self._complete_s = mark.time_s
+            self._complete_s, self._has_caught_up = mark.time_s, True
             if mark.is_leader:
                 self.acknowledged_s = mark.time_s
 
