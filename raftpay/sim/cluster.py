@@ -45,6 +45,21 @@ class SimCluster:
             member.end(why="switched off for good")
             member.is_spare = True
 
+    def switch_off(self) -> None:
+        """Until `switch_on`."""
+        for member in self.members:
+            member.is_off = True
+            member.end(why="its site is down", is_power_lost=member.is_sound)
+
+    def switch_on(self) -> None:
+        for member in self.members:
+            member.is_off = False
+            self._start(member.name)
+
+    def knock(self, address: str) -> bool:
+        """Whether a node runs at that peer address."""
+        return any(member.life is not None and address.startswith(f"{member.name}:") for member in self.members)
+
     def found(self) -> None:
         """Found the cluster as its operator would, until a node says that it is done."""
         founders, life, schedule = self.world.names, self.members[0].life, self.world.schedule

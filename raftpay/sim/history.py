@@ -66,6 +66,7 @@ class Attempt(msgspec.Struct, eq=False, gc=False):
     outcome: str = OPEN
     time: int = 0
     results: bytes = b""
+    answered_s: float = 0.0
 
 
 class Question(msgspec.Struct, eq=False, gc=False):
@@ -121,9 +122,10 @@ class History:
         """result: the time and the result numbers."""
         assert isinstance(result, tuple)
         attempt.time, attempt.results = result
+        attempt.answered_s = self._trace.now_s()
         if self._end is not None and attempt.time > self._end:
             raise self._trace.violated(
-                "nothing is acknowledged behind the fence",
+                "never two ledgers that acknowledge",
                 f"{attempt} was answered, and another cluster goes on with the books as of {self._end}",
             )
         self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
@@ -169,7 +171,7 @@ class History:
         audit, epoch = _Audit(self._trace, self.attempts, self.questions, self._sizes), Epoch()
         for index in sorted(committed):
             if index == begun[0] + 1:
-                epoch = begun[1]
+                epoch, audit.lineage = begun[1], begun[1].lineage
             payload = committed[index].payload
             if payload[:1] == REGULAR:
                 epoch, command = advance(epoch, payload[1:])

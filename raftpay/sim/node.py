@@ -29,7 +29,7 @@ from raftpay.sim.life import NEXT_COMMAND_VERSION, Life, WatchedMachine, Watched
 from raftpay.sim.loop import Schedule
 from raftpay.sim.network import Network, SimLinks
 from raftpay.sim.scrubs import WatchedScrubbing
-from raftpay.sim.settings import CLUSTER, EPOCH_NS, Settings, client_address, cluster_config
+from raftpay.sim.settings import CLUSTER, EPOCH_NS, Settings, client_address, cluster_config, peer_address
 from raftpay.sim.sockets import ConnectedLoop, Sockets
 from raftpay.sim.talk import TALKED_ABOUT, Talk
 from raftpay.sim.threads import Host, SimSteps, SimSyncs
@@ -77,7 +77,7 @@ class SimNode:
     clock_error_max_s: as configured. altered_row: of the account whose balance was corrupted in its memory.
     damage_stops: how often it has stopped because this disk is damaged. is_corrupt: it refuses to start for that
         reason, or has stopped too often; it stays down until it gets another disk. is_spare: it is not a member, and
-        does not run.
+        does not run. is_off: its whole site is down.
     is_cut_by_power: whether power loss rather than a kill ends it within a coming write, if that is armed.
     ambushes: what happens, once, when the node starts an act.
     on_end: called when its process has ended, with whether it may start again.
@@ -99,7 +99,7 @@ class SimNode:
         self.astray_start = 0
         self.is_corrupt = False
         self.damage_stops = 0
-        self.is_spare = is_spare
+        self.is_spare, self.is_off = is_spare, False
         # The newest version of commands that its program knows. An added node has the newest program.
         self.release = NEXT_COMMAND_VERSION if is_spare else COMMAND_VERSION
         self.is_cut_by_power = False
@@ -112,7 +112,7 @@ class SimNode:
 
     def start(self) -> None:
         """Start a life, if none is running and the disk allows it."""
-        if self.life is not None or self.is_corrupt or self.is_spare:
+        if self.life is not None or self.is_corrupt or self.is_spare or self.is_off:
             return
         self.starts += 1
         rate = 1.0 + self.clock_drift * self.rng.uniform(-1.0, 1.0)
@@ -179,7 +179,7 @@ class SimNode:
 
     def _join(self, life: Life) -> None:
         world, loop = self.world, life.loop
-        known = dict.fromkeys([*world.names, self.name], "sim:1")
+        known = {name: peer_address(name) for name in [*world.names, self.name]}
         options = RaftOptions(
             self.name,
             CLUSTER,
@@ -240,7 +240,9 @@ class SimNode:
             return life.replica.ledger.time, life.raft.applied_index
 
         config = cluster_config([*world.names, self.name], world.settings.commit, site.backup, site.standby)
-        parts = NodeParts(site.way.outside(self._host(life)), partial(watched, world.history, state=state))
+        parts = NodeParts(
+            site.way.outside(self._host(life), self.name, site.knock), partial(watched, world.history, state=state)
+        )
         return Node(config, self.name, life.replica, parts, ExitStack())
 
     def _is_whole(self) -> None:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raftpay.raft.determinism import clock_replaced
+from raftpay.recovery.threads import one_by_one
 from raftpay.sim import clocks, scrubs, wires
 from raftpay.sim.acts import Acts
 from raftpay.sim.backups import Vault
@@ -30,8 +31,12 @@ from raftpay.sim.plan import Fault, plan
 from raftpay.sim.settings import Settings, client_address, first_number
 from raftpay.sim.sockets import Sockets
 from raftpay.sim.standby import Standby
+from raftpay.sim.story import Story
+from raftpay.sim.story import draw as draw_story
 from raftpay.sim.talk import Talk
 from raftpay.sim.trace import Trace, ViolationError
+from raftpay.sim.trials import Trials
+from raftpay.sim.upkeep import Upkeep
 from raftpay.sim.workload import Workload
 
 FIRST_FAULT_S: Final = 0.2
@@ -49,13 +54,17 @@ SHORTER_REQUESTS: Final = (50, 150)
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What to run. only: the numbers of the planned faults to use, all if None."""
+    """What to run. only: the numbers of the planned faults to use, all if None.
+
+    story: for tests; drawn from the seed if None.
+    """
 
     seed: int
     nodes: int = 3
     requests: int = 300
     kinds: tuple[str, ...] = tuple(KINDS)
     only: tuple[int, ...] | None = None
+    story: Story | None = None
 
     def command(self) -> str:
         """The command that repeats the run."""
@@ -112,8 +121,10 @@ class Simulation:
         settings = settings or Settings.draw(self._rng, scrubs.draw(run.seed), first_number=first_number(run.seed))
         self.sockets = sockets = Sockets(self.schedule, random.Random(run.seed))
         self.history = History(self.trace, settings.replica.sizes)
-        self.vault = Vault(run.seed, self.schedule, self.invariants, settings.replica.sizes)
-        if self.vault.is_followed:
+        self.vault = Vault(
+            run.seed, run.story or draw_story(run.seed), self.schedule, self.invariants, settings.replica.sizes
+        )
+        if self.vault.story.has_standby:
             settings = settings.with_long_log()
         world = World(
             self.schedule,
@@ -130,8 +141,10 @@ class Simulation:
         self.cluster = SimCluster(world, rng, spare=f"n{run.nodes + 1}" if "membership" in run.kinds else "")
         self.members, self.faults = self.cluster.members, self.cluster.faults
         self.standby = Standby(run.seed, self.cluster, self.vault, number=run.nodes + 2)
+        self.trials = Trials(run.seed, self.cluster, self.vault, number=run.nodes + 2)
+        self.upkeep = Upkeep(run.seed, self.cluster, self.vault, wait=self._wait, pay=self._pay)
         self.workload = Workload(
-            [*map(client_address, names), *self.standby.addresses],
+            [*map(client_address, names), *self.standby.addresses, *self.trials.addresses],
             random.Random(rng.getrandbits(64)),
             sockets,
             self.trace,
@@ -160,7 +173,9 @@ class Simulation:
         self._pass_time(FAULTS_MAX_S, lambda: self.workload.is_done)
         self.workload.close()
         self._recover()
-        self._compare()
+        self._go_on()
+        with one_by_one():
+            self._compare()
 
     def begin(self) -> None:
         """Start everything; if links are long, let time pass until the first fault."""
@@ -169,6 +184,8 @@ class Simulation:
         self.workload.start()
         self.faults.start(self.planned)
         self.standby.begin(self.workload)
+        self.trials.begin()
+        self.upkeep.begin()
         if self.network.wires:
             self._stay_calm()
 
@@ -204,13 +221,25 @@ class Simulation:
         """Leave no task of a node behind."""
         self.cluster.close()
         self.standby.close()
+        self.trials.close()
         self.workload.end()
         self.schedule.enter(None)
 
     def _pass_time(self, end_s: float, is_over: Callable[[], bool]) -> None:
-        self.schedule.run_until(end_s, lambda: self.trace.violation is not None or is_over())
+        with one_by_one():
+            self.schedule.run_until(end_s, lambda: self.trace.violation is not None or is_over())
         if self.trace.violation is not None:
             raise self.trace.violation
+
+    def _wait(self, seconds: float) -> None:
+        self._pass_time(self.schedule.now_s + seconds, lambda: False)
+
+    def _pay(self) -> None:
+        answered = self.workload.answered
+        self.workload.one_more()
+        self._pass_time(self.schedule.now_s + RECOVERY_S, lambda: self.workload.answered > answered)
+        if self.workload.answered == answered:
+            raise self.trace.violated("liveness", f"no payment within {RECOVERY_S} s: {self.cluster.states()}")
 
     # ---- the end
 
@@ -221,6 +250,7 @@ class Simulation:
         self.faults.stop()
         self.standby.stop_faults()
         self.vault.stop_faults()
+        self.upkeep.stop_faults()
         self.stopped_s = self.schedule.now_s
         end_s = self.stopped_s + RECOVERY_S + self.standby.waits_s
         self._pass_time(end_s, lambda: self.workload.is_done)
@@ -231,7 +261,7 @@ class Simulation:
         if not (self.workload.is_done and self.workload.answered > answered and self._is_level()):
             states = f"{self.cluster.states()}{self.standby.states()}"
             raise self.trace.violated("liveness", f"{RECOVERY_S} s after the last fault: {states}; answered {answered}")
-        self.recovered_s, self.level_index = self.schedule.now_s, self.invariants.commit_max
+        self.recovered_s = self.schedule.now_s
         # A sweep of expiries may be committed meanwhile: compare the books when all have applied that, too.
         self._pass_time(self.recovered_s + MENDED_S, lambda: not self._unmended() and self._is_level())
         if unmended := self._unmended():
@@ -239,12 +269,21 @@ class Simulation:
         if not self._is_level():
             raise self.trace.violated("liveness", f"{MENDED_S} s after they were level some have not applied all")
 
+    def _go_on(self) -> None:
+        """Check the backup of the recovered cluster, and let a test restore end."""
+        self.upkeep.check()
+        self.trials.relent()
+        self._pass_time(self.schedule.now_s + 2 * RECOVERY_S, lambda: self.trials.is_done and self._is_level())
+        if not (self.trials.is_done and self._is_level()):
+            what = self.cluster.states() if self.trials.is_done else "a test copy does not take payments"
+            raise self.trace.violated("liveness", f"after the check of the backup: {what}")
+
     def _is_level(self) -> bool:
         return self.cluster.is_level() and self.standby.is_level()
 
     def _unmended(self) -> list[str]:
-        """What has to be repaired, noticed or backed up yet."""
-        return self.vault.lacks(self.level_index) + self.cluster.unmended() + self.standby.unmended()
+        """What has to be repaired or noticed yet."""
+        return self.cluster.unmended() + self.standby.unmended()
 
     def _compare(self) -> None:
         """Every node's books are those that follow from the log."""

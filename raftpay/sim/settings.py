@@ -51,6 +51,11 @@ def client_address(name: str) -> str:
     return f"127.0.0.1:{7200 + int(name[1:])}"
 
 
+def peer_address(name: str) -> str:
+    """Only ever knocked at: the simulated network connects nodes by name."""
+    return f"{name}:71"
+
+
 def cluster_config(
     names: Iterable[str], commit: CommitConfig, backup: BackupConfig | None, standby: StandbyConfig | None
 ) -> ClusterConfig:
@@ -58,7 +63,7 @@ def cluster_config(
     return ClusterConfig(
         path=Path("/sim/cluster.toml"),
         cluster_id=CLUSTER,
-        nodes={name: NodeConfig(name, "sim:1", client_address(name), Path("/sim", name)) for name in names},
+        nodes={name: NodeConfig(name, peer_address(name), client_address(name), Path("/sim", name)) for name in names},
         limits=LIMITS,
         commit=commit,
         backup=backup,

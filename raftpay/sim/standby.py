@@ -1,87 +1,96 @@
-"""A standby in the simulator: a second cluster, which follows the backups of the first and takes over from it.
+"""A successor in the simulator: a second cluster, which takes over the ledger from the first.
 
-In some of the runs that back up, its directories are filled from the backups, and its nodes start, under faults of
-their own. Now and then they start with wrong books, as after a bad copy, and an operator has to fill them again. Later
-he lets the standby take over, while payers go on with the addresses of both clusters: by a switch, or by a promotion
-while the first cluster does not reach its backups. If the heir then finds a gap in the backups, he restores them and
-opens the books instead. It must hold that
-1. once the standby may open its books, the first cluster acknowledges nothing that they lack;
-2. the new books have everything up to the time that the standby names, and nothing later of the first cluster's; payers
-   are told so, and what `raftpay reconcile` lists is what is missing;
-3. wrong books are noticed;
-4. everything else that must hold of a cluster, with the payers of before; and the first one closes its books.
+A standby is filled from the backup early, and follows it under faults of its own. Now and then it starts with a wrong
+ledger, as after a bad copy. Later the operator lets it take over, by a switch or by a promotion; or he restores the
+backup and opens that. He does what the errors tell him. Before a promotion or restore the first cluster is cut off from
+the target, which needs a lease, or it is stopped; afterwards it comes back. Payers have the addresses of both clusters,
+and one straggler only those of the first. It must hold that
+1. once the successor may open, the first cluster acknowledges nothing that it lacks, and in the end closes its ledger;
+2. the successor has everything up to the time that it names, and nothing later of the first cluster's; payers are told
+   so, and what `raftpay reconcile` lists is what is missing;
+3. with a lease, all that is missing was acknowledged within one lease, unless the target has lost log blocks;
+4. a wrong ledger is noticed;
+5. everything else that must hold of a cluster, with the payers of before.
 
 Called by run.py.
 """
 
 import asyncio
 import random
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from itertools import count
 from typing import Final
 
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import ACTS, QUERY_LIMIT_MAX, Ledger, TransferQuery
+from raftpay.ledger.types import Account
 from raftpay.operations import EpochInfo
-from raftpay.raft.members import Member
+from raftpay.raft.members import FOUNDING_INDEX
 from raftpay.recovery.comparing import pages
 from raftpay.recovery.rebuilding import Rebuilt
-from raftpay.recovery.restoring import fill
-from raftpay.sim.backups import FOLLOWS, LEASE_S, SimStore, Site, Vault
+from raftpay.sim.backups import FOLLOWS, Site, Vault
 from raftpay.sim.clients import Program
 from raftpay.sim.cluster import SimCluster
-from raftpay.sim.history import FOUNDED, History
-from raftpay.sim.invariants import Invariants
-from raftpay.sim.life import NEXT_COMMAND_VERSION
-from raftpay.sim.network import Network
-from raftpay.sim.node import World
+from raftpay.sim.history import ANSWERED, CLOCK_RATE_ERROR_MAX, FOUNDED
 from raftpay.sim.plan import Fault, plan
+from raftpay.sim.restores import program_for, restored_cluster
 from raftpay.sim.settings import client_address
-from raftpay.sim.talk import Talk
-from raftpay.sim.told import Told
+from raftpay.sim.story import Ending
+from raftpay.sim.target import EVERYONE
 from raftpay.sim.workload import Workload
 
 NODES: Final = 3
 FILLED_S: Final = 1.5
 SWITCHED_S: Final = (3.0, 5.0)
-# Earlier, because the standby waits for the lease; and until the operator notices that the first cluster is cut off.
-PROMOTED_S: Final = (2.0, 3.0)
-NOTICED_S: Final = (0.0, 1.0)
+# Earlier, because the successor waits for the lease.
+STRUCK_S: Final = (2.0, 3.0)
 # In this share of promotions no fault strikes the standby while it waits: each new leader begins to wait again.
 PEACEFUL: Final = 0.7
 WAITED_S: Final = 13.0
 CLOSING_S: Final = 4.0
-# Until the first cluster then learns of the other.
-BACK_S: Final = (0.0, 3.0)
+# The first cluster must have been silent for so long before a restored one opens.
+SILENCE_S: Final = 30.0
+# The operator gives the first cluster so long to repair a gap in its backup.
+PATIENCE_S: Final = 15.0
+# After the opening, until the first cluster is started again; and from then until it reaches the target.
+BACK_S: Final = (0.0, 2.0)
 AGAIN_S: Final = 0.2
-# Of the standbys.
-WRONG: Final = 0.15
-# What the operator is told if no standby can take over any more.
+STRAGGLER_S: Final = 0.5
+# What errors advise.
+ANEW: Final = "restore this standby anew"
+WAIT: Final = "does not repair that"
 RESTORE: Final = "restore without [standby]"
+REPLACE: Final = re.compile("raftpay open --replace ([0-9a-f]+)")
 
 
 class Standby:
-    """first: the cluster that it follows. names: of its nodes.
+    """first: the cluster that it takes over from. names: of its nodes.
 
-    cluster: None until its directories are filled. epoch: with which its books were opened; None before.
-    _is_wrong: its books are not those of the first cluster, and nobody has noticed.
-    _is_restored: the heir was given up, and the cluster in its place follows nobody.
+    cluster: None until its directories are filled. epoch: with which its ledger was opened; None before.
+    is_restored: it follows nobody, and is opened with `raftpay open`.
+    _is_wrong: its ledger is not that of the first cluster, and nobody has noticed.
+    _replaces: what the operator has been told to give to --replace. _advised_s: since then he has seen some advice.
     """
 
     def __init__(self, seed: int, first: SimCluster, vault: Vault, *, number: int) -> None:
         """number: of its first node."""
         self._rng = random.Random(f"standby {seed}")
-        self._first, self._vault, self._trace = first, vault, first.world.invariants.trace
-        self.is_used = self._vault.is_followed
+        self._first, self._vault, self._story = first, vault, vault.story
+        self._schedule, self._trace = first.world.schedule, first.world.invariants.trace
+        self.is_used = vault.story.ending is not Ending.KEPT
         self.names = [f"n{number + place}" for place in range(NODES)] if self.is_used else []
         self.planned: list[Fault] = []
         self.cluster: SimCluster | None = None
         self.epoch: EpochInfo | None = None
-        self._operator: Program | None = None
+        self.is_restored = vault.story.ending is Ending.RESTORE
+        self._programs: list[Program] = []
         self._begun = FOUNDED
-        self._is_wrong = self._rng.random() < WRONG
-        self._is_over = self._is_restored = False
+        self._is_wrong, self._is_over, self._is_back = vault.story.is_wrong, False, False
+        self._replaces: int | None = None
+        self._advised_s: float | None = None
 
     @property
     def addresses(self) -> list[str]:
@@ -89,168 +98,172 @@ class Standby:
 
     @property
     def waits_s(self) -> float:
-        """How long it waits before it opens: for the lease of the first cluster, and a little more."""
-        return LEASE_S + CLOSING_S if self.is_used and self._vault.accepts_loss else 0.0
+        """How long it may take to open, beyond what any cluster needs to recover."""
+        story, lease_s = self._story, self._story.lease_s or 0.0
+        waits_s = story.noticed_s + lease_s + CLOSING_S + 2 * BACK_S[1] if story.accepts_loss else 0.0
+        if self.is_used and (self.is_restored or self._vault.has_lost or self._advised_s is not None):
+            return waits_s + PATIENCE_S + SILENCE_S + lease_s
+        return waits_s
 
     def draw_faults(self, kinds: Sequence[str], *, number: int, last_s: float) -> None:
         """Its own, numbered from there on."""
         if self.is_used:
             drawn = plan(self._rng, kinds, first_s=FILLED_S, last_s=last_s)
             self.planned = [replace(fault, number=number + fault.number) for fault in drawn]
-        if self._vault.accepts_loss and self._rng.random() < PEACEFUL:
-            self.planned = [fault for fault in self.planned if not PROMOTED_S[1] < fault.at_s < WAITED_S]
+        if self._story.accepts_loss and self._rng.random() < PEACEFUL:
+            self.planned = [fault for fault in self.planned if not STRUCK_S[1] < fault.at_s < WAITED_S]
 
     def begin(self, workload: Workload) -> None:
         if self.is_used:
             self._told, workload.heirs = workload.told, self.addresses
-            schedule = self._first.world.schedule
             # There must be something to fill it from.
             self._vault.way.is_sound = True
-            schedule.after(FILLED_S, self._fill)
-            times_s = PROMOTED_S if self._vault.accepts_loss else SWITCHED_S
-            schedule.after(self._rng.uniform(*times_s), self._take_over)
+            if not self.is_restored:
+                self._schedule.after(FILLED_S, self._fill)
+            times_s = STRUCK_S if self._story.accepts_loss else SWITCHED_S
+            self._schedule.after(self._rng.uniform(*times_s), self._strike)
 
     def close(self) -> None:
         """Leave no task behind."""
         if self.cluster is not None:
             self.cluster.close()
-        if self._operator is not None:
-            self._operator.loop.die()
+        for program in self._programs:
+            program.loop.die()
 
     # ---- filling
 
     def _fill(self) -> None:
         """Fill its directories as `raftpay restore` does, and start its nodes."""
-        schedule = self._first.world.schedule
-        with self._vault.rebuilt(dict(self._vault.way.objects), 0) as books:
-            # Nobody compares the books of an idle cluster for ten seconds.
-            self._is_wrong = self._is_wrong and not self._is_over
-            if books is None or (self._is_wrong and not books.replica.ledger.account_count):
-                schedule.after(AGAIN_S, self._fill)
-                return
-            if self._is_restored and not books.replica.machine.epoch.heir:  # The last entry has yet to be backed up.
-                schedule.after(AGAIN_S, self._fill)
-                return
-            if self._is_wrong:
-                books.replica.ledger._books.accounts.limits[0] += 1
-            try:
-                self.cluster = cluster = self._filled(books)
-            except Rejected:  # There is next to nothing in the backup yet.
-                schedule.after(AGAIN_S, self._fill)
-                return
-        self._trace.note("standby", books.index, f"is_wrong={self._is_wrong}")
-        self._vault.way.is_sound = self._is_over
-        if self._is_restored:
-            self._may_open(self._begun[1].time)
+        with self._vault.rebuilt(self._vault.objects, accepts_gap=self.is_restored) as books:
+            cluster = None if isinstance(books, str) else self._try_fill(books)
+        if cluster is None:
+            self._schedule.after(AGAIN_S if not self._vault.has_lost else 5 * AGAIN_S, self._fill)
+            return
+        self.cluster, self._vault.way.is_sound = cluster, self._is_over or not self._story.fair
+        self._told.is_torn = self._told.is_torn or self.is_restored
         cluster.start()
-        cluster.faults.start([fault for fault in self.planned if fault.at_s > schedule.now_s])
-        schedule.after(AGAIN_S, self._look)
+        if not self._is_over:
+            cluster.faults.start([fault for fault in self.planned if fault.at_s > self._schedule.now_s])
+        self._schedule.after(AGAIN_S, self._look, cluster)
 
-    def _filled(self, books: Rebuilt) -> SimCluster:
-        world, trace = self._first.world, self._trace
-        shared = {index: entry for index, entry in world.invariants.committed.items() if index <= books.index}
-        own = World(
-            world.schedule,
-            Network(world.schedule, random.Random(self._rng.getrandbits(64)), trace),
-            world.sockets,
-            History(trace, world.settings.replica.sizes),
-            Invariants(trace, committed=shared, commit_max=books.index),
-            Talk(trace),
-            self._rng,
-            self.names,
-            world.settings,
-            self._site(),
-        )
-        cluster = SimCluster(own, self._rng)
-        members = {
-            name: Member("sim:1", client_address(name), True, self._rng.getrandbits(62) + 1, NEXT_COMMAND_VERSION)
-            for name in self.names
-        }
-        fill({member.name: member.disk for member in cluster.members}, members, books, is_standby=not self._is_restored)
+    def _try_fill(self, books: Rebuilt) -> SimCluster | None:
+        """None if there is next to nothing in the backup yet."""
+        ledger, way = books.replica.ledger, self._vault.new_way()
+        # Nobody compares the ledgers of an idle cluster for ten seconds.
+        self._is_wrong = self._is_wrong and not self._is_over
+        if books.index <= FOUNDING_INDEX or (self._is_wrong and not ledger.account_count):
+            return None
+        if self._is_wrong:
+            ledger._books.accounts.limits[0] += 1
+        site = Site(way, standby=FOLLOWS, on_open=self._opening)
+        if self.is_restored:
+            site = Site(way, self._vault.config, knock=self._knock, on_open=self._opening)
+        cluster = restored_cluster(self._first.world, books, self.names, site, self._rng)
         self._begun = books.index, books.replica.machine.epoch
-        for member in cluster.members:
-            member.release = NEXT_COMMAND_VERSION
+        self._trace.note("restored" if self.is_restored else "standby", books.index, f"is_wrong={self._is_wrong}")
         return cluster
 
-    def _site(self) -> Site:
-        if not self._is_restored:
-            return Site(self._vault.standbys_way, standby=FOLLOWS, on_open=self._may_open)
-        other = SimStore(self._first.world.schedule, self._rng)
-        other.is_sound = True
-        return Site(other, self._vault.site().backup)
+    def _knock(self, address: str) -> bool | None:
+        """A site that is cut off from the target is cut off from the restored cluster too."""
+        return None if EVERYONE in self._vault.way.cuts and not self._story.is_stopped else self._first.knock(address)
 
-    def _look(self) -> None:
+    def _look(self, cluster: SimCluster) -> None:
         """The operator looks at `raftpay standby status`, and does what it says."""
-        if self.cluster is None or self.epoch is not None:
+        if cluster is not self.cluster or self.epoch is not None or self.is_restored:
             return
-        lives = [member.life for member in self.cluster.members]
+        lives = [member.life for member in cluster.members]
         followings = [life.node.service.overview.following() for life in lives if life is not None and life.is_open]
-        problems = " ".join(info.problem for info in followings if info is not None)
-        if RESTORE in problems or "estore this standby anew" in problems:
-            self._replace(self.cluster, is_restored=RESTORE in problems)
-        else:
-            self._first.world.schedule.after(AGAIN_S, self._look)
+        self._heed(cluster, " ".join(info.problem for info in followings if info is not None))
+        self._schedule.after(AGAIN_S, self._look, cluster)
 
-    def _replace(self, cluster: SimCluster | None, *, is_restored: bool) -> None:
-        """Switch it off for good, unless that has been done, and fill its directories again."""
-        if cluster is None or cluster is not self.cluster:
+    def _heed(self, cluster: SimCluster | None, advice: str) -> None:
+        """If the advice says so, switch the standby off for good, and fill its directories again."""
+        if cluster is None or cluster is not self.cluster or not (ANEW in advice or RESTORE in advice):
             return
+        self._advised_s = self._advised_s or self._schedule.now_s
+        if WAIT in advice and self._schedule.now_s < self._advised_s + PATIENCE_S:
+            return
+        self._trace.note("the operator heeds", advice)
         cluster.retire()
-        self.cluster, self._is_wrong, self._is_restored = None, False, is_restored
-        if is_restored:
-            self._reconnect()
+        # A first cluster that is gone repairs nothing, so no other standby gets past the gap.
+        is_lost = WAIT in advice and EVERYONE in self._vault.way.cuts
+        self.cluster, self._is_wrong, self.is_restored = None, False, RESTORE in advice or is_lost
+        self._note_name(advice)
         self._fill()
+
+    def _note_name(self, advice: str) -> bool:
+        """Whether it tells the operator which cluster to name."""
+        if (found := REPLACE.search(advice)) is not None:
+            self._replaces = int(found[1], 16)
+        return found is not None
 
     # ---- taking over
 
-    def _take_over(self) -> None:
-        world = self._first.world
-        if self.cluster is None or self._is_wrong:
-            world.schedule.after(AGAIN_S, self._take_over)
+    def _strike(self) -> None:
+        """The disaster, or the moment of the switch."""
+        is_ready = self._vault.shipped_index > FOUNDING_INDEX if self.is_restored else self.cluster is not None
+        if not is_ready or self._is_wrong:
+            self._schedule.after(AGAIN_S, self._strike)
             return
-        accepts_loss = self._vault.accepts_loss
-        self._trace.note("takes over", f"accepts_loss={accepts_loss}")
-        self._vault.way.is_cut = accepts_loss
-        self._operator = Program(
-            "127.0.0.3:1",
-            self.addresses,
-            self._rng,
-            sockets=world.sockets,
-            told=Told(self._trace),
-            trace=self._trace,
-        )
-        world.schedule.after(
-            self._rng.uniform(*NOTICED_S) if accepts_loss else 0.0, self._operator.begin, self._succeed
-        )
+        story, world = self._story, self._first.world
+        self._trace.note("takes over", story.ending.name, f"is_stopped={story.accepts_loss and story.is_stopped}")
+        self._programs = [
+            program_for(world, "127.0.0.3:1", self.names, self._rng),
+            program_for(world, "127.0.0.3:2", world.names, self._rng),
+        ]
+        self._programs[1].begin(self._straggle)
+        if story.accepts_loss:
+            self._vault.way.cuts[EVERYONE] = story.cut
+            if story.is_stopped:
+                self._first.switch_off()
+        self._schedule.after(story.noticed_s if story.accepts_loss else 0.0, self._act)
 
-    def _may_open(self, time: int) -> None:
+    def _act(self) -> None:
+        if self._story.ending is Ending.RESTORE:
+            self._fill()
+        self._programs[0].begin(self._succeed)
+
+    async def _straggle(self) -> None:
+        """A payer who knows only the first cluster. history.py checks what he is told."""
+        for number in count():
+            if self._is_back:
+                return
+            with suppress(NotCommitted, OutcomeUnknown, Rejected):
+                await self._programs[1].client.create_accounts([Account(f"s{number}", "EUR")], deadline_s=STRAGGLER_S)
+            await asyncio.sleep(STRAGGLER_S)
+
+    def _opening(self, time: int) -> None:
         self._first.world.history.close(time)
-        self._told.is_torn = self._vault.accepts_loss or self._is_restored
+        self._told.is_torn = self._story.accepts_loss or self.is_restored
 
     async def _succeed(self) -> None:
-        assert self._operator is not None
-        client = self._operator.client
+        client = self._programs[0].client
         while self.epoch is None:
             cluster = self.cluster
             try:
-                if self._is_restored:
-                    await client.open_books(deadline_s=1.0)
+                if self.is_restored:
+                    await client.open_books(replaces=self._replaces, deadline_s=1.0)
                 else:
-                    await client.take_over(accepts_loss=self._vault.accepts_loss, deadline_s=1.0)
+                    await client.take_over(accepts_loss=self._story.accepts_loss, deadline_s=1.0)
                 self.epoch = (await client.opening()).epoch
             except (NotCommitted, OutcomeUnknown):
                 await asyncio.sleep(AGAIN_S)
             except Rejected as error:
-                # A node that has restarted does not know that its cluster is the heir, and asks for another standby.
-                if RESTORE not in str(error):
+                if RESTORE in str(error) or ANEW in str(error):
+                    self._schedule.after(0.0, self._heed, cluster, str(error))
+                elif cluster is self.cluster and not self._note_name(str(error)):
                     raise
-                self._first.world.schedule.after(0.0, partial(self._replace, cluster, is_restored=True))
                 await asyncio.sleep(AGAIN_S)
         self._trace.note("took over", self.epoch)
-        self._first.world.schedule.after(self._rng.uniform(*BACK_S), self._reconnect)
+        self._schedule.after(self._rng.uniform(*BACK_S), self._come_back)
+
+    def _come_back(self) -> None:
+        self._first.switch_on()
+        self._schedule.after(self._rng.uniform(*BACK_S), self._reconnect)
 
     def _reconnect(self) -> None:
-        self._vault.way.is_cut = False
+        self._vault.way.cuts.pop(EVERYONE, None)
+        self._is_back = True
 
     # ---- the end
 
@@ -265,7 +278,7 @@ class Standby:
 
     def is_level(self) -> bool:
         """It has taken over, and all its nodes have everything."""
-        return not self.is_used or (self.epoch is not None and self.cluster is not None and self.cluster.is_level())
+        return not self.is_used or (self._is_back and self.cluster is not None and self.cluster.is_level())
 
     def unmended(self) -> list[str]:
         """What has to be repaired or noticed yet."""
@@ -273,7 +286,7 @@ class Standby:
             return []
         lives = [member.life for member in self._first.present()]
         is_open = any(life is not None and life.is_open and life.replica.machine.epoch.is_open for life in lives)
-        return ["the first cluster: its books are open"] * is_open + self.cluster.unmended()
+        return ["the first cluster: its ledger is open"] * is_open + self.cluster.unmended()
 
     def check(self, first: Ledger) -> tuple[Ledger, set[str]]:
         """The books with which payers go on, and the ids of the transfers that they lack.
@@ -301,4 +314,18 @@ class Standby:
                         f"that is {self.epoch.time}; of {then} it has {now}",
                     )
         self._vault.check_missing(first, ledger)
+        self._check_lease(self.epoch.time)
         return ledger, lost
+
+    def _check_lease(self, time: int) -> None:
+        """time: the successor lacks what is later."""
+        attempts, lease_s = self._first.world.history.attempts, self._story.lease_s
+        lost_s = [one.answered_s for one in attempts if one.outcome == ANSWERED and one.time > time]
+        if lease_s is None or self._vault.has_lost or not lost_s:
+            return
+        if (span_s := max(lost_s) - min(lost_s)) > lease_s * (1 + CLOCK_RATE_ERROR_MAX):
+            raise self._trace.violated(
+                "a lease bounds the loss",
+                f"the successor lacks what was acknowledged in {span_s:.1f} s from {min(lost_s):.2f} s on, with a "
+                f"lease of {lease_s} s",
+            )

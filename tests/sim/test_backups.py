@@ -1,48 +1,59 @@
-"""Simulated nodes back up their books, lose everything, and the books are restored."""
+"""Simulated clusters back up to a target that misbehaves, and each check fails once its safeguard is taken out."""
 
 import random
+from collections import defaultdict
 
 import pytest
 
 from raftpay.errors import StorageError
-from raftpay.raft.determinism import clock_replaced
-from raftpay.sim.backups import SimStore, Weather
 from raftpay.sim.loop import Schedule
-from raftpay.sim.run import Plan, Simulation, undisturbed
-from tests.sim.remedies.backups import REMOVALS
+from raftpay.sim.run import Plan, simulate
+from raftpay.sim.story import BLOCKS, FAIR, HISTORY, LEASES, SNAPSHOTS, STATES, Story
+from raftpay.sim.target import OUTAGES, Way, Weather
+from tests.sim.remedies import backups, standbys
+from tests.sim.remedies.removal import Removal
 from tests.sim.remedies.search import search
 
-# Runs that back up, without a standby. In the first the journal is compacted before the backup has its entries.
-SEEDS = (52, 35, 43)
+URL = "s3://sim/backup"
 
 
-@pytest.mark.parametrize("seed", SEEDS)
-def test_what_was_backed_up_comes_back_after_everything_was_lost(seed: int) -> None:
-    simulation = Simulation(Plan(seed))
-    try:
-        with clock_replaced(simulation.schedule.engine_clock), undisturbed():
-            simulation.run()
-    finally:
-        simulation.close()
+def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired() -> None:
+    losses = tuple((6.0, kind) for kind in (BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES))
+    lines: list[str] = []
 
-    assert simulation.vault.shipped_index > 100
+    outcome = simulate(Plan(1, requests=150, story=Story(fair=FAIR, losses=losses)), lines.append)
+
+    assert (outcome.violation, outcome.what) == ("", "")
+    assert any("the target loses" in line for line in lines)
 
 
-def test_a_backup_with_a_gap_is_noticed() -> None:
-    found = search(REMOVALS[0], nodes=3, first=REMOVALS[0].first, seeds=30)
+@pytest.mark.parametrize(
+    "removal", [one for one in (*backups.REMOVALS, *standbys.REMOVALS) if one.violation], ids=lambda one: one.name
+)
+def test_a_story_passes_with_its_safeguard_and_fails_without(removal: Removal) -> None:
+    found = search(removal, nodes=3, first=removal.first, seeds=3, requests=20)
 
-    assert found.violation == "what was backed up can be restored"
+    assert (found.violation, found.whole_fails) == (removal.violation, 0), found
 
 
-def test_a_request_whose_answer_is_lost_may_take_effect_later() -> None:
-    schedule = Schedule()
-    store = SimStore(schedule, random.Random(1))
-    while store.weather is not Weather.LOSING_ANSWERS:
-        schedule.run_until(schedule.now_s + 1, lambda: False)
+@pytest.mark.parametrize("weather", OUTAGES)
+def test_a_node_that_is_cut_off_gets_errors_while_the_others_get_answers(weather: Weather) -> None:
+    way = Way(Schedule(), random.Random(1), defaultdict(dict))
+    way.cuts["n1"] = weather
+
+    for ask in (way.open_store(URL, "n1").get, way.open_store(URL, "n1").list):
+        with pytest.raises(StorageError):
+            ask("end")
+    assert way.open_store(URL, "n2").get("end") is None
+
+
+@pytest.mark.parametrize("weather", [Weather.LOSING_ANSWERS, Weather.STORED_BUT_500])
+def test_a_write_that_fails_may_be_stored(weather: Weather) -> None:
+    way = Way(Schedule(), random.Random(1), defaultdict(dict))
+    way.cuts["n1"] = weather
 
     with pytest.raises(StorageError):
-        store.put_new("log/1", b"entries")
-    schedule.run_until(schedule.now_s + 10, lambda: False)
-    store.is_sound = True
+        way.open_store(URL, "n1").put_new("log/1", b"entries")
+    way.schedule.run_until(10.0, lambda: False)
 
-    assert store.get("log/1") == b"entries"
+    assert way.buckets[URL] == {"log/1": b"entries"}

@@ -1,29 +1,25 @@
 """A second simulated cluster follows the backups of the first, and takes over while payers go on."""
 
 from collections.abc import Callable
-from types import SimpleNamespace
 
 import pytest
 
 from raftpay.raft.determinism import clock_replaced
-from raftpay.recovery.backups import Backups, Block
-from raftpay.recovery.following import Following
+from raftpay.recovery.backups import Backups
+from raftpay.sim.backups import TARGET
 from raftpay.sim.life import Life
 from raftpay.sim.node import leader_of
 from raftpay.sim.run import Plan, Simulation, undisturbed
+from raftpay.sim.settings import CLUSTER
 from raftpay.sim.standby import SWITCHED_S
-from tests.sim.remedies.search import search
-from tests.sim.remedies.standbys import REMOVALS
+from raftpay.sim.story import FAIRER, LEASE_S, Ending, Story
+from raftpay.storage.journal import Entry
 
-SWITCHED = 73
-# With a loss.
-PROMOTED = 30
-# Its standby starts with wrong books.
-WRONG = 21
+SWITCH = Plan(73, requests=30, kinds=(), story=Story(ending=Ending.SWITCH))
 LOOK_S = 0.0002
 # Whether each is done, once those before it are: by the simulation, the first cluster's leader and the standby's.
 STEPS: dict[str, Callable[[Simulation, Life, Life], object]] = {
-    "the heir is named": lambda run, _, __: any(name.endswith("/heir") for name in run.vault.way.objects),
+    "the heir is named": lambda run, _, __: any(name.endswith("/heir") for name in run.vault.objects),
     "the last entry is logged": lambda _, first, __: not first.node.service.group_commit.may_acknowledge(),
     "the books are closed": lambda _, first, __: first.replica.machine.epoch.heir,
     "it is backed up": lambda run, first, _: run.vault.shipped_index == first.raft.applied_index,
@@ -42,9 +38,9 @@ def run(simulation: Simulation) -> None:
         simulation.close()
 
 
-@pytest.mark.parametrize("seed", [SWITCHED, PROMOTED, WRONG])
-def test_payers_go_on_at_the_standby(seed: int) -> None:
-    simulation = Simulation(Plan(seed, requests=100, kinds=()) if seed == WRONG else Plan(seed))
+@pytest.mark.parametrize("ending", [Ending.SWITCH, Ending.PROMOTION])
+def test_payers_go_on_at_the_standby_under_all_faults(ending: Ending) -> None:
+    simulation = Simulation(Plan(30, requests=150, story=Story(ending=ending, lease_s=LEASE_S, fair=FAIRER)))
 
     run(simulation)
 
@@ -55,35 +51,29 @@ def test_payers_go_on_at_the_standby(seed: int) -> None:
     assert max(answered) > standby.epoch.time
 
 
-@pytest.mark.parametrize("knows", [True, False])
-def test_an_heir_that_finds_a_gap_is_replaced_by_restored_books(monkeypatch: pytest.MonkeyPatch, knows: bool) -> None:
-    """Seed 136007849: it asked for another standby, which cannot take over. After a restart it does not know better."""
-    blocks, heirs, problems = Following._blocks, set[int](), set[str]()
+def test_a_standby_that_finds_a_gap_once_it_is_the_successor_is_replaced_as_its_error_advises() -> None:
+    simulation = Simulation(Plan(73, requests=30, kinds=(), story=Story(ending=Ending.PROMOTION, is_stopped=True)))
+    objects, vault = simulation.vault.objects, simulation.vault
 
-    def with_gap(following: Following, backups: Backups) -> list[Block]:
-        founding_id = following._replica.raft.founding_id
-        problems.add(following._problem)
-        if following._claimed_s is not None:
-            heirs.add(founding_id)
-        if founding_id in heirs:
-            following._claimed_s = following._claimed_s if knows else None
-            backups = SimpleNamespace(blocks=lambda *_, **__: [SimpleNamespace(first=10**6, last=10**6)])
-        return blocks(following, backups)
+    def look() -> None:
+        if not any(name.endswith("/heir") for name in objects):
+            simulation.schedule.after(0.01, look)
+            return
+        # A block beyond the end of the log stands for one whose predecessor is lost.
+        founding_id = simulation.standby._begun[1].origin_id
+        Backups(vault.new_way().open_store(TARGET)).put_entries(CLUSTER, founding_id, [Entry(10**6, 1, b"")])
 
-    monkeypatch.setattr(Following, "_blocks", with_gap)
-    simulation = Simulation(Plan(SWITCHED, requests=60, kinds=()))
-
+    simulation.schedule.after(0.0, look)
     run(simulation)
 
-    assert simulation.standby._is_restored
+    assert simulation.standby.is_restored
     assert simulation.standby.epoch is not None
-    assert any("This standby is the heir" in problem for problem in problems) == knows
 
 
 @pytest.mark.parametrize("who", ["leaders", "all"])
 @pytest.mark.parametrize("step", STEPS)
 def test_a_switch_loses_nothing_if_the_power_fails_in_both_clusters_after_any_step(step: str, who: str) -> None:
-    simulation = Simulation(Plan(SWITCHED, requests=60, kinds=()))
+    simulation = Simulation(SWITCH)
     standby, left = simulation.standby, [*STEPS]
 
     def look() -> None:
@@ -101,7 +91,3 @@ def test_a_switch_loses_nothing_if_the_power_fails_in_both_clusters_after_any_st
     assert step not in left
     assert standby.epoch is not None
     assert (standby.epoch.is_open, standby.epoch.lineage) == (True, 0)
-
-
-def test_a_standby_that_does_not_compare_its_books_is_noticed() -> None:
-    assert search(REMOVALS[0], nodes=3, first=WRONG, seeds=1).violation

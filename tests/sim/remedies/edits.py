@@ -27,6 +27,7 @@ ROOMS: Final = (
     "raftpay.fronts",
     "raftpay.client",
     "raftpay.recovery",
+    "raftpay.health",
 )
 
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from raftpay.sim.story import Story
 from tests.sim.remedies.edits import Edit, Instead
 
 
@@ -11,7 +12,7 @@ class Removal:
     section of the Raft paper ("5.4.2"), or the seed by which the simulator has found it. taken_out: what the engine
     does then. nodes: the smallest cluster in which it can matter. remark: why it takes many seeds, "" if it does not.
     faults: the kinds to run with, all of them if none is named. first: the seed to begin with, where few runs can show
-    it.
+    it. story: what happens to the backup in each run. violation: the check that then fails within a few seeds.
     """
 
     name: str
@@ -22,6 +23,8 @@ class Removal:
     remark: str = ""
     faults: tuple[str, ...] = ()
     first: int = 0
+    story: Story | None = None
+    violation: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,96 @@
+"""What happens to the backup of a run, and what its operator does. Drawn from the seed; tests write their own."""
+
+import random
+from dataclasses import dataclass
+from enum import Enum
+from typing import Final
+
+from raftpay.sim.target import EVERYONE, Weather
+
+# Of the runs.
+SHARE: Final = 0.2
+# Longer than a standby waits anyway.
+LEASE_S: Final = 6.0
+# How fair the weather is. All the steps of a succession, and every renewal of a lease, must find their way through it.
+FAIR: Final = 6
+FAIRER: Final = 24
+SHIPPER: Final = "the node that ships"
+# How the names of each kind of object begin.
+BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES = "log-", "states/", "snapshots-", "history/", "end-"
+_CUTS: Final = (Weather.AWAY, Weather.GATEWAY, Weather.NO_BUCKET, Weather.WELCOME_PAGE, Weather.CONFLICTS)
+
+
+class Ending(Enum):
+    """Which cluster has the ledger at the end."""
+
+    KEPT = "the first"
+    SWITCH = "a standby, after a switch"
+    PROMOTION = "a standby, after a promotion"
+    RESTORE = "a restored cluster"
+
+
+class Trial(Enum):
+    """A test restore, with production's cluster file."""
+
+    COPY = "with --copy"
+    CARELESS = "without --copy, until the operator heeds the advice"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Story:
+    """fair: see Way; 0 for no bad weather. cut: how the target answers those who are cut off from it.
+
+    losses: when the target loses objects, and of which kind. lone_cuts: from when, and for how long, the node that
+        ships is cut off.
+    outage: who is cut off once all other faults are over: SHIPPER, EVERYONE or "". restarts: nodes restart meanwhile.
+    is_stopped: before a promotion or restore the first cluster is stopped, and later comes back. Otherwise it runs on,
+        cut off, which is safe only with a lease. noticed_s: until the operator acts on that.
+    is_wrong: the standby begins with a wrong ledger.
+    """
+
+    ending: Ending = Ending.KEPT
+    lease_s: float | None = None
+    fair: int = 0
+    cut: Weather = Weather.AWAY
+    losses: tuple[tuple[float, str], ...] = ()
+    lone_cuts: tuple[tuple[float, float], ...] = ()
+    outage: str = ""
+    restarts: bool = False
+    trial: Trial | None = None
+    is_stopped: bool = False
+    noticed_s: float = 0.0
+    is_wrong: bool = False
+
+    @property
+    def has_standby(self) -> bool:
+        return self.ending in (Ending.SWITCH, Ending.PROMOTION)
+
+    @property
+    def accepts_loss(self) -> bool:
+        return self.ending in (Ending.PROMOTION, Ending.RESTORE)
+
+
+def draw(seed: int) -> Story | None:
+    """None for a run without a backup."""
+    rng = random.Random(f"backup {seed}")
+    if rng.random() >= SHARE:
+        return None
+    (ending,) = rng.choices([*Ending], weights=[9, 4, 5, 2])
+    is_kept = ending is Ending.KEPT
+    lease_s = LEASE_S if rng.random() < (0.4 if is_kept else 0.7) else None
+    # A successor learns of the lease from its object or from the states, so one of them must stay.
+    kinds = [BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES] if is_kept else [LEASES, LEASES, BLOCKS]
+    return Story(
+        ending=ending,
+        lease_s=lease_s,
+        fair=FAIR if is_kept and lease_s is None else FAIRER,
+        cut=rng.choice(_CUTS),
+        losses=tuple((rng.uniform(2.0, 12.0), rng.choice(kinds)) for _ in range(rng.choice([0, 0, 1, 3]))),
+        lone_cuts=tuple((rng.uniform(1.0, 10.0), rng.uniform(1.0, 8.0)) for _ in range(rng.choice([0, 0, 1, 2]))),
+        outage=rng.choice(["", "", "", SHIPPER, EVERYONE]) if is_kept else "",
+        restarts=rng.random() < 0.5,
+        trial=rng.choice([None, None, *Trial]) if is_kept else None,
+        is_stopped=lease_s is None or rng.random() < 0.3,
+        noticed_s=rng.choice([1.0, 1.0, 2 * LEASE_S]) * rng.random(),
+        is_wrong=rng.random() < 0.15 and ending is not Ending.RESTORE,
+    )
