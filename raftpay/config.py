@@ -106,8 +106,8 @@ class BackupConfig:
     """target: the URL to which the cluster is backed up continuously. key: the key file that writes; None for none.
 
     keep_days: remove what is older; None: keep everything.
-    lease_s: stop acknowledging if the target has not answered for so long, because another cluster may have taken over;
-        None: never.
+    lease_s: stop acknowledging if the target has not answered for so long, or lacks what was acknowledged so long ago,
+        because another cluster may have taken over; None: never.
     interval_s: between two parts of the log.
     """
 
