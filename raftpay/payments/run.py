@@ -146,7 +146,7 @@ class PayRun:
         """Bring the file into the ledger and return what became of it; `ending` says whether that is all of it.
 
         Raises ConfigError (the file is unusable, the cluster takes no payments from this client, or a person has to
-        decide; nothing was paid), OutcomeUnknown (no majority at the very start or end, the books were restored
+        decide; nothing was paid), OutcomeUnknown (no majority at the very start or end, the ledger was restored
         meanwhile, or workers cannot be kept alive).
         After any of these, and after any early ending, run the same file again: nothing is done twice.
         """

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from raftpay.recovery import following
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_standby import Both, both, following_closely, has, stop_shipping, take_over, target
 
@@ -37,7 +38,10 @@ async def ending(process: asyncio.subprocess.Process) -> tuple[int | None, str]:
 
 
 @pytest.mark.parametrize("is_lost", [False, True], ids=["switch", "promotion"])
-def test_pay_follows_a_switch_and_reports_a_loss(both: Both, tmp_path: Path, is_lost: bool) -> None:
+def test_pay_follows_a_switch_and_reports_a_loss(
+    both: Both, tmp_path: Path, is_lost: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(following, "_CLOSING_S_MAX", 0.1)
     path = tmp_path / "file.csv"
     lines = "".join(f"l{number},alice,bob,0.01,EUR\n" for number in range(LINES))
     path.write_text(f"id,debit_account,credit_account,amount,currency\n{lines}")
