@@ -36,4 +36,4 @@ def _tell(path: str, message: str) -> None:
             out.connect(path.replace("@", "\0", 1) if path.startswith("@") else path)
             out.send(message.encode())
         except OSError as error:
-            log_line(logger, logging.WARNING, "systemd was not told", untold=message, error=str(error))
+            log_line(logger, logging.WARNING, "could not notify systemd", state=message, error=str(error))

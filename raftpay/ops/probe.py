@@ -104,7 +104,7 @@ def unreadiness_of(address: str, *, timeout_s: float, certificate: Path | None =
     if leader is None or leader.role != "leader":
         where = f" ({status.leader} at {status.leader_address})" if status.leader_address else ""
         return f"no leader{where} confirms that it takes payments. Run `raftpay status`"
-    return leader.refusal and f"the leader {leader.name} takes no payments: {leader.refusal}"
+    return leader.refusal and f"the leader {leader.name} takes no payments: {leader.refusal}. See `raftpay status`"
 
 
 def wait_for(

@@ -187,13 +187,13 @@ class RealFile:
         try:
             os.ftruncate(self._fd, size)
         except OSError as error:
-            raise storage_error(error, f"cutting {self.name} to {size} bytes") from error
+            raise storage_error(error, f"truncating {self.name} to {size} bytes") from error
 
     def size(self) -> int:
         try:
             return os.fstat(self._fd).st_size
         except OSError as error:
-            raise storage_error(error, f"asking for the size of {self.name}") from error
+            raise storage_error(error, f"reading the size of {self.name}") from error
 
     def is_at(self, path: Path) -> bool:
         """Whether the path still leads to this very file."""
@@ -311,7 +311,7 @@ class RealDisk:
         try:
             status = os.statvfs(self.root)
         except OSError as error:
-            raise storage_error(error, f"asking for the free room of {self.root}") from error
+            raise storage_error(error, f"reading the free space of {self.root}") from error
         return status.f_bavail * status.f_frsize
 
     def prepare(self, name: str, size: int, *, is_filled: bool = True) -> "RealPreparation":

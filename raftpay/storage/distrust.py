@@ -23,7 +23,7 @@ def distrust_if_wrong(disk: Disk, error: Exception) -> None:
         try:
             save_durably(disk, DISTRUST_NAME, str(error).encode())
         except DiskFullError:
-            logger.critical("no room to mark the books as wrong: run `raftpay node rebuild` before the next start")
+            logger.critical("disk full, ledger not marked as diverged: run `raftpay node rebuild` before a start")
 
 
 def check_trusted(disk: Disk) -> None:

@@ -33,6 +33,7 @@ def test_leader_and_followers_stop_without_their_directories(run_cluster: RunClu
 
             for node in cluster.nodes.values():
                 await until(node.raft.failure.done)
+                assert "deleted, replaced or unmounted" in str(node.raft.failure.result())
 
     run_scenario(scenario)
 

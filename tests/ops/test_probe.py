@@ -19,11 +19,11 @@ def test_no_node_is_ready_while_the_leader_takes_no_payments(tmp_path: Path) -> 
             for address in addresses:
                 assert await asyncio.to_thread(partial(wait_for, unreadiness_of, address, deadline_s=20)) == ""
 
-            leader.service.group_commit.host_refusal = lambda: "why, and what to do"
+            leader.service.group_commit.host_refusal = lambda: "why"
 
             for address in addresses:
                 said = await asyncio.to_thread(partial(unreadiness_of, address, timeout_s=20))
-                assert said == f"the leader {leader.name} takes no payments: why, and what to do"
+                assert said == f"the leader {leader.name} takes no payments: why. See `raftpay status`"
         finally:
             await cluster.close()
 

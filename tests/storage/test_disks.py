@@ -111,7 +111,7 @@ def test_a_real_disk_that_cannot_say_whether_a_file_is_there_says_so_in_our_word
 
     with pytest.raises(StorageError, match="looking for xxx"):
         disk.exists("x" * 300)
-    with pytest.raises(StorageError, match="asking for the size of a"):
+    with pytest.raises(StorageError, match="reading the size of a"):
         file.size()
     assert (disk.exists("a"), disk.exists("b"), disk.exists("a/b")) == (True, False, False)
 
