@@ -25,11 +25,11 @@ async def watched(run_cluster: RunCluster) -> AsyncIterator[tuple[Cluster, Clien
             yield cluster, client
 
 
-def test_leader_and_followers_stop_without_their_directories(run_cluster: RunCluster) -> None:
+def test_leader_and_followers_stop_without_their_journals(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with watched(run_cluster) as (cluster, _):
             for node in cluster.nodes.values():
-                node.node_config.data.rename(node.node_config.data.with_suffix(".unmounted"))
+                (node.node_config.data / "journal/00000001.seg").unlink()
 
             for node in cluster.nodes.values():
                 await until(node.raft.failure.done)
