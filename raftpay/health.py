@@ -17,11 +17,12 @@ def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
     backups = {node.name: node.shipping for node in nodes if node.shipping is not None}
     if not backups or not leader.epoch.is_open:
         return ""
-    shipping = {name: info for name, info in backups.items() if info.is_shipping}
-    if not shipping:
-        return "no node that answers is making the backup. Every node needs the section [backup] in its cluster file"
+    if leader.shipping is None:
+        return f"{leader.name} has no [backup] in its cluster file. Every node needs that section"
+    # While the task passes from one node to another, the leader knows how far behind the backup is.
+    shipping = {name: info for name, info in backups.items() if info.is_shipping} or {leader.name: leader.shipping}
     # A node that has just started does not know for how long the backup has been stalled.
-    knowing = {name: info for name, info in backups.items() if info.is_shipping and info.has_caught_up}
+    knowing = {name: info for name, info in shipping.items() if info.has_caught_up}
     failing = next((name for name, info in backups.items() if info.problem), None)
     if not knowing and failing is not None:
         why = backups[failing].problem

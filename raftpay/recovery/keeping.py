@@ -33,6 +33,7 @@ _CHECK_INTERVAL_S: Final = 10.0
 # Each check reads so much back, in turn. A larger object counts against the next ones.
 _READ_BACK_BYTES: Final = 256 << 10
 _READ_BACK_OBJECTS: Final = 32
+_RETRY_S_MAX: Final = 5.0
 _EXPIRE_INTERVAL_S: Final = 86_400.0
 _EXPIRE_RETRY_S: Final = 600.0
 # A node that stands in for less, or fails for less, changes nothing about who ships snapshots.
@@ -74,10 +75,16 @@ class Keeping:
         self._read_back = ""
 
     def start(self) -> None:
-        interval_s = self._target.config.interval_s
-        self._lane.begin(self._lane.repeat("backup cannot be restored", self._round, partial(pause, interval_s)))
+        self._lane.begin(self._lane.repeat("backup cannot be restored", self._round, self._wait))
         if self._target.config.keep_days is not None:
-            self._expiry.begin(self._expiry.repeat("old backups stay", self._expire, partial(pause, _EXPIRE_RETRY_S)))
+            self._expiry.begin(self._expiry.repeat("old backups stay", self._expire, self._wait_to_expire))
+
+    async def _wait(self) -> None:
+        """Longer while it fails: a round may compute a digest, list all history, and ask for a snapshot."""
+        await pause(max(self._target.config.interval_s, min((self._now_s() - self._failing_s) / 2, _RETRY_S_MAX)))
+
+    async def _wait_to_expire(self) -> None:
+        await pause(_EXPIRE_RETRY_S if self._expiry.problem else _SETTLED_S)
 
     async def stop(self) -> None:
         await self._lane.stop()
@@ -86,7 +93,7 @@ class Keeping:
     @property
     def problem(self) -> str:
         waits = "a snapshot is on its way, and nothing new can be restored without it"
-        return self._lane.problem or (waits if self.broken_s < math.inf else self._expiry.problem)
+        return self._lane.problem or (waits if self._now_s() - self.broken_s > _SETTLED_S else self._expiry.problem)
 
     @property
     def is_proven(self) -> bool:

@@ -87,10 +87,9 @@ class Shipping:
 
     @property
     def info(self) -> ShippingInfo:
-        if not self._target.is_used or not (self._place() == 0 or self._is_standing_in):
-            return ShippingInfo(is_shipping=False, behind_s=0.0, problem=self.problem)
-        since_s = min(self._complete_s, self._keeping.broken_s)
-        return ShippingInfo(True, self._now_s() - since_s, self.problem or self._keeping.problem, self._has_caught_up)
+        is_shipping = self._target.is_used and (self._place() == 0 or self._is_standing_in)
+        behind_s = self._now_s() - min(self._complete_s, self._keeping.broken_s)
+        return ShippingInfo(is_shipping, behind_s, self.problem or self._keeping.problem, self._has_caught_up)
 
     @property
     def shipped_index(self) -> int:

@@ -91,6 +91,7 @@ def test_a_node_in_trouble_is_named_with_what_to_do(nodes: list[NodeStatus], sai
     assert said in told(*nodes)
 
 
+WATCHING = ShippingInfo(False, 2.0, "")
 STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
 
 
@@ -99,12 +100,28 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
     [
         ({}, {}, 0, "n1 leads"),
         ({"refusal": "its disk is full"}, {}, 3, "n1 takes no payments: its disk is full"),
-        ({}, {"shipping": STALLED}, 1, "stalled for 90 s. n2 reports: there is no folder /mnt/backup"),
+        (
+            {"shipping": WATCHING},
+            {"shipping": STALLED},
+            1,
+            "stalled for 90 s. n2 reports: there is no folder /mnt/backup",
+        ),
         ({"shipping": ShippingInfo(True, 1.0, "")}, {"shipping": STALLED}, 0, "n2, backup: there is no folder"),
-        ({}, {"shipping": ShippingInfo(False, 0.0, "")}, 1, "no node that answers is making the backup"),
+        ({"shipping": WATCHING}, {"shipping": WATCHING}, 0, "n1 leads"),
+        ({"shipping": ShippingInfo(False, 40.0, "")}, {}, 1, "stalled for 40 s"),
+        ({}, {"shipping": ShippingInfo(True, 0.0, "")}, 1, "n1 has no [backup] in its cluster file"),
         ({"epoch": EpochInfo(2, is_copy=True)}, {}, 0, "TEST COPY of cluster test"),
     ],
-    ids=["well", "no payments", "a stalled backup", "another node ships", "nobody ships", "a copy"],
+    ids=[
+        "well",
+        "no payments",
+        "a stalled backup",
+        "another node ships",
+        "a takeover",
+        "nobody ships",
+        "no fence",
+        "a copy",
+    ],
 )
 def test_the_exit_code_says_whether_payments_and_the_backup_work(leader, follower, code, said, monkeypatch) -> None:
     found = status("n1", **leader), status("n2", **follower)

@@ -80,7 +80,7 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
                 backups, index = Backups(FolderStore(target), keys), leader.raft.applied_index
                 try:
                     history = backups.history("test", is_whole=False)
-                    if not history.snapshots or history.end < index or shipper.shipping.info.problem:
+                    if not history.snapshots or history.end < index or not shipper.shipping.shipped_index:
                         return False
                     with rebuilt(backups, history.recipe(index), tmp_path, SIZES) as books:
                         return books.replica.ledger.state_digest() == digest
@@ -126,5 +126,21 @@ def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
             monkeypatch.setattr(FolderStore, "remove", forbidden)
             rot(files("history/*")[0])
             await until(lambda: "Remove it, and this node ships it again" in problem())
+
+    run_scenario(scenario)
+
+
+def test_with_keep_the_node_that_ships_removes_what_is_too_old(
+    run_cluster: RunCluster, target: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(keeping, "_SETTLED_S", 0.05)
+    (left_over := target / "parts" / f"1-{'0' * 16}").parent.mkdir()
+    left_over.touch()
+
+    async def scenario() -> None:
+        async with run_cluster(f'{backup_to(target)}keep = "1d"\n') as cluster:
+            await (await cluster.client(await cluster.leader())).create_accounts("alice")
+
+            await until(lambda: not left_over.exists())
 
     run_scenario(scenario)

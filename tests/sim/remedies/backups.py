@@ -39,7 +39,7 @@ REMOVALS: Final = (
         "restart-proves-nothing",
         "backup",
         "a node that has just started reports the backup as fresh",
-        (Edit("info.is_shipping and info.has_caught_up", "info.is_shipping"),),
+        (Edit("if info.has_caught_up}", "}"),),
         faults=("none",),
         story=Story(outage=EVERYONE, restarts=True),
         violation="a healthy status is true",
