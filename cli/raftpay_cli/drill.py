@@ -21,7 +21,7 @@ from raftpay.ops.drills.history import FOLDER_NAME, PastDrill, history
 from raftpay.ops.drills.machines import NewMachines, live_machines
 from raftpay.ops.drills.network import move_in
 from raftpay.ops.drills.node import drill_node
-from raftpay.ops.drills.page import amounts, phases, subject
+from raftpay.ops.drills.page import amounts, lost_count, outage, phases, subject
 from raftpay.ops.drills.payers import Payers
 from raftpay.ops.drills.quorum import drill_quorum
 from raftpay.ops.drills.report import Course, Report
@@ -359,9 +359,7 @@ def _past(drills: Mapping[Path, PastDrill]) -> Table:
     for path, one in drills.items():
         verdict = word("ok") if one.is_good else Text("FAILED", style="bold red")
         began, cluster = one.began_at[:19].replace("T", " "), one.cluster_id if one.is_live else "made for it"
-        shown.add_row(
-            began, one.drill, cluster, verdict, seconds(one.outage_s), f"{one.lost.count:,}", str(path.parent)
-        )
+        shown.add_row(began, one.drill, cluster, verdict, outage(one), lost_count(one), str(path.parent))
     return shown
 
 
@@ -403,9 +401,10 @@ def _shown(report: Report, folder: Path) -> Iterator[Table | Text]:
 
 def _figures(report: Report) -> Iterator[tuple[str, str]]:
     yield from ((name.lower(), value) for name, value in subject(report))
-    yield "longest time without payments", seconds(report.outage_s)
+    yield "longest time without payments", outage(report)
     for name, after, _ in phases(report):
         yield name.lower(), f"after {after}"
     yield "payments acknowledged", f"{report.acknowledged:,}"
     lost = report.lost
-    yield "lost", f"{lost.count:,} ({amounts(lost)}), from the last {seconds(report.lost_age_s)}" if lost.count else "0"
+    which = f" ({amounts(lost)}), from the last {seconds(report.lost_age_s)}" if lost.count else ""
+    yield "lost", lost_count(report) + which

@@ -6,6 +6,7 @@ from importlib.resources import files
 from string import Template
 from typing import Final
 
+from raftpay.ops.drills.history import PastDrill
 from raftpay.ops.drills.report import Payments, Report
 from raftpay.ops.drills.standards import answers, seconds
 from raftpay.ops.drills.strikes import KINDS
@@ -74,6 +75,16 @@ def phases(report: Report) -> list[tuple[str, str, str]]:
     return [(name, seconds(after_s), meaning) for after_s, name, meaning in sorted(reached)]
 
 
+def outage(report: Report | PastDrill) -> str:
+    """A drill that failed may not have measured it."""
+    return seconds(report.outage_s) if report.is_good or report.outage_s else "unknown"
+
+
+def lost_count(report: Report | PastDrill) -> str:
+    """Only a drill that passed shows that nothing was lost."""
+    return f"{report.lost.count:,}" if report.is_good or report.lost.count else "unknown"
+
+
 def amounts(some: Payments) -> str:
     """The sums, such as "1,234.50 EUR"."""
     return ", ".join(f"{_grouped(money.format(amount, currency))} {currency}" for currency, amount in some.sums.items())
@@ -86,8 +97,8 @@ def _grouped(amount: str) -> str:
 
 def _figures(report: Report) -> Iterator[str]:
     recovery = report.recovery
-    yield _figure(seconds(report.outage_s), "without payments" if recovery else "longest time without payments")
-    yield _figure(f"{report.lost.count:,}", "acknowledged payments lost")
+    yield _figure(outage(report), "without payments" if recovery else "longest time without payments")
+    yield _figure(lost_count(report), "acknowledged payments lost")
     if recovery is None:
         yield _figure(f"{len(report.strikes):,}", "faults under load")
     else:
@@ -123,7 +134,7 @@ def _tables(report: Report) -> Iterator[str]:
                 amounts(report.at_risk),
                 "unanswered or not yet safe at that moment",
             ),
-            ("Lost", f"{report.lost.count:,}", amounts(report.lost), _lost(report)),
+            ("Lost", lost_count(report), amounts(report.lost), _lost(report)),
         ]
         yield _table("Payments", ("", "count", "sum", ""), affected, numbers=(1, 2))
     if report.strikes:
@@ -138,7 +149,7 @@ def _tables(report: Report) -> Iterator[str]:
 
 def _lost(report: Report) -> str:
     if not report.lost.count:
-        return "everything acknowledged is in the ledger"
+        return "everything acknowledged is in the ledger" if report.is_good else "the drill failed"
     return f"the oldest was acknowledged {seconds(report.lost_age_s)} before the disaster"
 
 

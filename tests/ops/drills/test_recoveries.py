@@ -144,15 +144,16 @@ def catch_up(copy: Path, target: Path) -> None:
 def test_a_drill_with_a_damaged_backup_fails(live: LocalCluster, tmp_path: Path) -> None:
     assert live.config.backup is not None
     target = Path(live.config.backup.target.removeprefix("file://"))
-    first, *_ = (path for path in sorted(target.glob("log-*/*")))
-    intact = first.read_bytes()
-    first.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
+    # A copy, which the cluster does not repair.
+    catch_up(damaged := tmp_path / "damaged", target)
+    for block in [path for path in damaged.glob("log-*/**/*") if path.is_file()]:
+        intact = block.read_bytes()
+        block.unlink()
+        block.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
+    words = ["--live", "--config", str(live.config_path), "--from", damaged.as_uri(), "--out", str(tmp_path / "out")]
 
-    report = drill(
-        "restore", "--live", "--config", str(live.config_path), "--out", str(tmp_path), expected=ExitCode.REFUSED
-    )
+    report = drill("restore", *words, expected=ExitCode.REFUSED)
 
-    first.write_bytes(intact)
     (finding,) = report["findings"]
     assert not report["is_good"]
     assert "damaged" in finding["found"]

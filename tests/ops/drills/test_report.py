@@ -119,6 +119,7 @@ def test_a_drill_that_cannot_go_on_has_failed_and_keeps_the_logs(tmp_path: Path)
 
     assert not report.is_good
     assert "nobody is elected" in (folder / PAGE_NAME).read_text()
+    assert "<strong>unknown</strong><span>acknowledged payments lost" in (folder / PAGE_NAME).read_text()
     assert (folder / CLUSTERS_NAME / "n1.log").exists()
     assert [past.is_good for past in history(tmp_path).values()] == [False]
 
