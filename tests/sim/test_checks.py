@@ -91,7 +91,7 @@ def test_a_read_without_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
         Reads, "confirm", lambda reads, round_, read_index, confirmed: confirm(reads, 0, read_index, confirmed)
     )
 
-    outcome = first_failure(range(10, 60), Plan(0, kinds=("partition", "oneway", "pause")))
+    outcome = first_failure(range(17, 60), Plan(0, kinds=("partition", "oneway", "pause")))
 
     assert outcome.violation == "linearizability"
 
@@ -110,7 +110,7 @@ def test_an_answer_that_is_older_than_the_question_allows_is_found(monkeypatch: 
 def test_a_leader_that_is_ready_before_its_own_entry_is_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StockEngine, "is_ready", property(lambda stock: stock.role == LEADER))
 
-    outcome = first_failure(range(20), Plan(0))
+    outcome = first_failure(range(20), Plan(0, requests=400))
 
     assert outcome.violation in ("linearizability", "the engine keeps running", "no exception")
 

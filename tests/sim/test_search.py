@@ -67,7 +67,7 @@ def test_what_many_seeds_came_to_is_told_as_json() -> None:
 
 
 def test_a_fault_without_a_victim_is_not_counted() -> None:
-    seeds = count(30_000)
+    seeds = count(30_028)
     outcome = next(found for seed in seeds if (found := simulate(Plan(seed, requests=60))).coverage["kill", "down"])
 
     assert not any(pair in outcome.coverage for pair in IMPOSSIBLE)

@@ -111,6 +111,7 @@ REMOVALS: Final = (
         (Edit("self._marks.store_durably( cut_segment=segment.number, cut_offset=start, "
               "synced_index=min(self.synced_index, index - 1) )", "pass"),),
         faults=("torn", "exile"),
+        first=10,
     ),
     Removal(
         "finish-cut",

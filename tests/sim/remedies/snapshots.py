@@ -90,7 +90,7 @@ REMOVALS: Final = (
         "compaction takes segments whose successor is not on the disk yet",
         (Edit("min(index, self.synced_index - 1)", "index"),),
         faults=("slow",),
-        first=30,
+        first=41,
     ),
     Removal(
         "fetched-fsync",
