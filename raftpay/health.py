@@ -21,12 +21,12 @@ def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
         return f"{leader.name} has no [backup] in its cluster file. Every node needs that section"
     # While the task passes from one node to another, the leader knows how far behind the backup is.
     shipping = {name: info for name, info in backups.items() if info.is_shipping} or {leader.name: leader.shipping}
-    # A node that has just started does not know for how long the backup has been stalled.
-    knowing = {name: info for name, info in shipping.items() if info.has_caught_up}
+    # A node that has just started, or whose ledger lags, does not know for how long the backup has been stalled.
+    lagging = {node.name for node in nodes if leader.ledger_time - node.ledger_time > BACKUP_BEHIND_S_MAX * 10**9}
+    knowing = {name: info for name, info in shipping.items() if info.has_caught_up and name not in lagging}
     failing = next((name for name, info in backups.items() if info.problem), None)
     if not knowing and failing is not None:
-        why = backups[failing].problem
-        return f"the backup has not caught up since {min(shipping)} started. {failing} reports: {why}"
+        return f"no node knows the backup to be up to date. {failing} reports: {backups[failing].problem}"
     name, best = min((knowing or shipping).items(), key=lambda item: item[1].behind_s)
     if best.behind_s <= BACKUP_BEHIND_S_MAX:
         return ""

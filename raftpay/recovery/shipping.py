@@ -39,11 +39,15 @@ _MARKS_MAX: Final = 128
 
 @dataclass(frozen=True, slots=True)
 class _Mark:
-    """At that moment this node had applied that entry. is_leader: so nothing later had been acknowledged."""
+    """At that moment this node had applied that entry. is_leader: so nothing later had been acknowledged.
+
+    is_current: it had had time to learn what is committed. After a start it has applied only its snapshot.
+    """
 
     index: int
     time_s: float
     is_leader: bool
+    is_current: bool
 
 
 class Shipping:
@@ -53,6 +57,7 @@ class Shipping:
     acknowledged_s: everything that the cluster had acknowledged by then has been seen in the target.
     _reach: up to this entry the target has been seen to have the log without a gap, or a snapshot.
     _marks: those beyond `_reach`. _complete_s: the time of the last one within it.
+    _led_s: since then this node has known a leader.
     _head: the target's last block when this node first looked, until it has applied that far.
     _is_stale: others may have shipped since this node looked. _short: entries that are yet to be written as one block.
     """
@@ -64,6 +69,7 @@ class Shipping:
         self.is_confirmed, self.fork, self.acknowledged_s = False, "", -math.inf
         self._reach, self._complete_s, self._has_caught_up = 0, self._now_s(), False
         self._marks: list[_Mark] = []
+        self._led_s = math.inf
         self._head: Block | None = None
         self._is_stale, self._is_standing_in = True, False
         self._short: list[Sequence[Entry]] = []
@@ -126,7 +132,9 @@ class Shipping:
         applied = self._raft.applied_index
         if len(self._marks) >= _MARKS_MAX:
             del self._marks[1::2]
-        self._marks.append(_Mark(applied, self._now_s(), self._raft.is_ready))
+        now_s, is_leader = self._now_s(), self._raft.is_ready
+        self._led_s = math.inf if self._raft.leader is None else min(self._led_s, now_s)
+        self._marks.append(_Mark(applied, now_s, is_leader, is_leader or now_s - self._led_s > _STUCK_S))
         try:
             if self.is_confirmed or await self._try_confirm():
                 await self._do_part(applied)
@@ -169,7 +177,7 @@ class Shipping:
     def _settle(self) -> None:
         while self._marks and self._marks[0].index <= self._reach:
             mark = self._marks.pop(0)
-            self._complete_s, self._has_caught_up = mark.time_s, True
+            self._complete_s, self._has_caught_up = mark.time_s, self._has_caught_up or mark.is_current
             if mark.is_leader:
                 self.acknowledged_s = mark.time_s
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from raftpay.sim.story import SHIPPER, STATES, Story, Trial
+from raftpay.sim.story import LEASE_S, SHIPPER, STATES, Story, Trial
 from raftpay.sim.target import EVERYONE, Weather
 from tests.sim.remedies.edits import Edit
 from tests.sim.remedies.removal import Removal
@@ -39,9 +39,18 @@ REMOVALS: Final = (
         "restart-proves-nothing",
         "backup",
         "a node that has just started reports the backup as fresh",
-        (Edit("if info.has_caught_up}", "}"),),
+        (Edit("info.has_caught_up and", ""),),
         faults=("none",),
         story=Story(outage=EVERYONE, restarts=True),
+        violation="a healthy status is true",
+    ),
+    Removal(
+        "snapshot-proves-nothing",
+        "backup",
+        "a node that has just started calls the backup complete because that has its snapshot",
+        (Edit("self._has_caught_up or mark.is_current", "True"),),
+        faults=("none",),
+        story=Story(lease_s=LEASE_S, outage=EVERYONE, cut=Weather.CONFLICTS, restarts=True),
         violation="a healthy status is true",
     ),
     Removal(
