@@ -11,11 +11,11 @@ from enum import Enum
 from typing import Any
 
 import raftpay
-from raftpay import config
+from raftpay import config, pytest_plugin
 from raftpay.client.async_client import Aim, How
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.results import Result
-from tests.reference.markdown import members, one_line, prose
+from tests.reference.markdown import members, one_line, prose, table
 
 
 def blocks() -> Iterator[str]:
@@ -38,6 +38,9 @@ def blocks() -> Iterator[str]:
         yield f"## {title}"
         for kind in classes:
             yield from _class(kind)
+    yield "## pytest fixtures"
+    fixtures = {name: item for name, item in vars(pytest_plugin).items() if name.startswith("raftpay_")}
+    yield table(["fixture", "gives"], [(f"`{name}`", item.__doc__) for name, item in fixtures.items()])
 
 
 def _class(kind: type, omitted: frozenset[str] = frozenset()) -> Iterator[str]:
@@ -50,7 +53,8 @@ def _class(kind: type, omitted: frozenset[str] = frozenset()) -> Iterator[str]:
         yield _code("\n".join(fields))
     yield prose(kind.__doc__)
     if issubclass(kind, Result):
-        yield "[Each member](results.md) has `wire_name`, `is_ok`, `result_class`, `iso_reason` and `sentence`."
+        attributes = [name for name in (*vars(Result), *Result.__annotations__) if not name.startswith("_")]
+        yield f"[Each member](results.md) has {', '.join(f'`{name}`' for name in attributes)}."
     elif issubclass(kind, Enum):
         yield members(kind)
     else:
