@@ -36,6 +36,9 @@ SOURCES: Final = [
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
     ROOT / "cluster.example.toml",
 ]
+# Of the written pages: the generated ones are for look-up.
+MANUAL_BYTES_MAX: Final = 150_000
+PAGE_BYTES_MAX: Final = 20_000
 BLOCK: Final = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 PRINTED: Final = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
 # `raftpay` as a command: first on its line, or after a prompt, sudo, a variable, `--`, `&&` and the like.
@@ -80,6 +83,20 @@ def test_a_generated_page_is_up_to_date(page: Path) -> None:
     is_current = page.read_text() == generated(page)
 
     assert is_current, "run `make reference`"
+
+
+def test_the_manual_stays_short() -> None:
+    sizes = {name_of(page): page.stat().st_size for page in PAGES if page not in GENERATORS}
+
+    assert sum(sizes.values()) <= MANUAL_BYTES_MAX
+    assert [name for name, size in sizes.items() if size > PAGE_BYTES_MAX] == []
+
+
+def test_the_headline_figures_are_those_of_the_performance_page() -> None:
+    headline = set(re.findall(r"[\d,]+000.[\d,]+000", (ROOT / "README.md").read_text()))
+
+    assert headline
+    assert [figure for figure in headline if figure not in (ROOT / "docs/reference/performance.md").read_text()] == []
 
 
 def test_the_reference_names_every_variable_that_a_command_reads() -> None:

@@ -46,7 +46,8 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
 
     The views are transfers, postings (each transfer once for each of its accounts), accounts (with their balances),
     failed and segments. They have everything that was committed when the command started; stderr says how far they
-    reach, and what is missing. A query can change nothing and read no other files.
+    reach, and what is missing. A query can change nothing and read no other files. A table has at most 1,000 rows;
+    for more, use --json.
 
     Amounts are integers in minor units. `amount` includes holds; to add up money, use `moved` in transfers, or `change`
     in postings, which is positive if the account was credited and negative if it was debited.

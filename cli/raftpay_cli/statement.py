@@ -38,6 +38,9 @@ def statement(settings: Settings, account_id: str, begin: str | None, end: str |
     --from 2026-01-01 --to 2026-01-31 is January. Without --from it begins with the account, without --to it ends with
     what was in the ledger when the command started. Pending transfers are not listed until they are posted (see
     history).
+
+    It is printed while it is read. If the lines do not add up to the closing balance, it is printed all the same, and
+    the exit code is 1. After any other failure the printed statement is incomplete.
     """
     asked = period(begin, end)
     with open_client(settings) as client:

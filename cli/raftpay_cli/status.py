@@ -225,7 +225,10 @@ def _old_drill(settings: Settings, view: ClusterView) -> Iterator[Text]:
         told = f"The backup was last restored in a drill {duration(age_s)} ago"
         yield Text(told, style="yellow" if age_s > DRILL_WARNING_S else "dim")
     elif not settings.given_addresses and any(node.status and node.status.shipping for node in view.nodes):
-        told = "No drill has restored the backup yet. This does, beside the cluster: raftpay drill restore --live"
+        told = (
+            "No drill has restored the backup yet. To test it without affecting the cluster: raftpay drill restore "
+            "--live"
+        )
         yield Text(told, style="yellow")
 
 

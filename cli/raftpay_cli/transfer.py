@@ -47,7 +47,7 @@ def transfer() -> None:
     raftpay transfer --reverse ID                all of it; or a part: --reverse ID 5.00
     raftpay transfer show ID
 
-    `raftpay transfer create --help` lists all options.
+    `raftpay transfer create --help` lists all options. An account called create or show needs that long form.
     """
 
 
@@ -100,8 +100,11 @@ def create(
     """Create a transfer: AMOUNT from the account DEBIT to the account CREDIT.
 
     AMOUNT is written with the decimals of its currency: 12.34 for EUR, 1200 for JPY. A whole number is refused if the
-    currency has decimals, because 1234 could mean 1234.00 or 12.34; use --minor for minor units. If an answer was lost,
-    repeat the transfer with the same --id: it takes effect once. Scripts should always give an id.
+    currency has decimals, because 1234 could mean 1234.00 or 12.34; use --minor for minor units. Signs, separators and
+    exponents are refused. Your own currencies count in whole units, so choose a small one: SATOSHI, not BTC.
+
+    If an answer was lost, repeat the transfer with the same --id: it takes effect once. Without --id, a new one is
+    printed on stderr before anything is sent. Scripts should always give an id, or a retry pays twice.
     """
     if transfer_id == "":
         raise click.UsageError("--id is empty, as if a variable were not set: give an id, or leave the option out")
@@ -135,7 +138,10 @@ def create(
 @click.argument("transfer_id", metavar="ID")
 @pass_settings
 def show_transfer(settings: Settings, transfer_id: str) -> int:
-    """Show the transfer ID as it is in the ledger."""
+    """Show the transfer ID as it is in the ledger.
+
+    A transfer that is not found may still arrive. To settle it, repeat the transfer with the same --id.
+    """
     with open_client(settings, follows_switch=True) as client:
         record = client.lookup_transfers([transfer_id])[0]
     if record is None:

@@ -55,6 +55,7 @@ def up(
 
     Each node appends its log to DIR/n1.log … Ctrl-C stops the nodes cleanly, a second one kills them; they never
     outlive this command. A node that dies by itself is reported, and stays down until `raftpay local start`.
+    Exits with 0 after a clean stop, with 130 after a kill, and with 3 if a node dies during the start.
     """
     directory = settings.directory(data)
     _check_not_running(directory)

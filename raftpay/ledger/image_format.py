@@ -162,7 +162,7 @@ class ImageVersionError(ValueError):
 
     def __init__(self, found: int) -> None:
         super().__init__(
-            f"the ledger image has version {found}, this release knows {IMAGE_VERSION_MIN} to {IMAGE_VERSION}"
+            f"the ledger snapshot has version {found}, this release knows {IMAGE_VERSION_MIN} to {IMAGE_VERSION}"
         )
         self.found = found
 
@@ -177,7 +177,7 @@ def read_image(chunks: Iterable[bytes]) -> tuple[Head, Iterator[Part]]:
     messages = _messages(chunks)
     first = next(messages, None)
     if first is None:
-        raise ValueError("the ledger image is empty")
+        raise ValueError("the ledger snapshot is empty")
     parts = _version_decoder.decode(first)
     version = _int_decoder.decode(parts[0]) if parts else 0
     if not IMAGE_VERSION_MIN <= version <= IMAGE_VERSION:
@@ -206,7 +206,7 @@ def _messages(chunks: Iterable[bytes]) -> Iterator[bytes]:
             (length,) = _LENGTH.unpack_from(buffer, start)
             if length > _MESSAGE_BYTES_MAX:
                 raise ValueError(
-                    f"a message of the ledger image claims {length} bytes, at most {_MESSAGE_BYTES_MAX} are allowed"
+                    f"a message of the ledger snapshot claims {length} bytes, at most {_MESSAGE_BYTES_MAX} are allowed"
                 )
             end = start + _LENGTH.size + length
             if len(buffer) < end:
@@ -215,4 +215,4 @@ def _messages(chunks: Iterable[bytes]) -> Iterator[bytes]:
             start = end
         del buffer[:start]
     if buffer:
-        raise ValueError(f"the ledger image is truncated: it ends {len(buffer)} bytes into a message")
+        raise ValueError(f"the ledger snapshot is truncated: it ends {len(buffer)} bytes into a message")

@@ -205,10 +205,9 @@ class CreateTransferResult(Result):
         "The pending transfer has been posted already, so nothing is left to post or void: to send the money back, "
         "reverse the post.")
     PENDING_TRANSFER_ALREADY_VOIDED = 47, DEFINITE, "ARDT", (
-        "The pending transfer has been voided already and its reservation released: make a new transfer to move the "
-        "money.")
+        "The pending transfer has been voided already and its hold released: make a new transfer to move the money.")
     PENDING_TRANSFER_EXPIRED = 48, DEFINITE, "TM01", (
-        "The pending transfer has expired and its reservation is released: make a new transfer to move the money.")
+        "The pending transfer has expired and its hold is released: make a new transfer to move the money.")
     REVERSED_TRANSFER_NOT_FOUND = 49, STATE, "NOOR", (
         "The transfer to reverse does not exist: create it first or correct target_id, then use a new id.")
     REVERSED_TRANSFER_NOT_POSTED = 50, DEFINITE, "NOOR", (

@@ -144,8 +144,8 @@ def reachable_addresses(
     if len(leading) > 1:
         groups = "; ".join(map(", ".join, view.ledgers))
         raise ConfigError(
-            f"there are {len(view.ledgers)} ledgers under this name, founded separately: {groups}. Nothing was sent: "
-            "stop the nodes whose ledger is the wrong one, and keep their data"
+            f"there are {len(view.ledgers)} ledgers under this name, bootstrapped separately: {groups}. Nothing was "
+            "sent: stop the nodes whose ledger is the wrong one, and keep their data"
         )
     # A ledger without a leader may remain beside the cluster; it is skipped.
     return [

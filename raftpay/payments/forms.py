@@ -82,13 +82,13 @@ _WHY: Final = {
     int(CreateTransferResult.PENDING_TRANSFER_EXPIRED): Why(
         "pending_transfer_expired",
         "TM01",
-        "The reservation has expired. To reserve the amount again, run the file with --retry-refused",
+        "The hold has expired. To reserve the amount again, run the file with --retry-refused",
     ),
     int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED): Why(
         "pending_transfer_already_voided",
         "ARDT",
-        "The amount was reserved, and somebody has voided the reservation since. To reserve the amount again, put the "
-        "line in another file, with a new id if it has one",
+        "The amount was reserved, and somebody has voided the hold since. To reserve the amount again, put the line "
+        "in another file, with a new id if it has one",
     ),
     int(Strange.REPLACED): Why(
         "replaced",

@@ -75,9 +75,9 @@ def refusal(own: Hello, hello: Hello, known: Container[str]) -> str:
         )
     if hello.founding_id != own.founding_id and hello.founding_id and own.founding_id:
         return (
-            f"{own.sender} and the caller belong to two foundings of cluster {own.cluster_id}: one was restored from a "
-            "backup, or founded separately, and their books differ. Find out which nodes have the right ones, and run "
-            "`raftpay node rebuild` on the others, which keeps their old data aside"
+            f"{own.sender} and the caller have different bootstrap ids for cluster {own.cluster_id}: one was restored "
+            "from a backup, or bootstrapped separately, and their ledgers differ. Find out which nodes have the "
+            "right one, and run `raftpay node rebuild` on the others, which keeps their old data aside"
         )
     if hello.receiver != own.sender:
         return f"this is {own.sender}'s address, the caller expected {hello.receiver}: compare the cluster files"
@@ -159,7 +159,7 @@ class _Connection(asyncio.Protocol):
         """Log the first stranger, then only their number: there may be thousands."""
         now_s = asyncio.get_running_loop().time()
         if untold := self._strangers.take_untold(now_s):
-            logger.warning("more connections of strangers closed count=%d", untold)
+            logger.warning("more unauthenticated connections closed count=%d", untold)
         if self.peer is not None or self._strangers.is_to_be_told(now_s):
             logger.warning("peer connection closed peer=%s error=%s", self.describe(), error)
 

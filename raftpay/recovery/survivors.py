@@ -78,7 +78,7 @@ def survey(paths: Sequence[Path]) -> Survey:
         found = {(read_identity(path)[0], log.founding_id) for path, log in logs.items()}
         if len(found) != 1:
             of = "; ".join(
-                f"{path}: {read_identity(path)[0]}, founding {log.founding_id:x}" for path, log in logs.items()
+                f"{path}: {read_identity(path)[0]}, bootstrap id {log.founding_id:x}" for path, log in logs.items()
             )
             raise Rejected(
                 f"these directories are not from one cluster: {of}. Name the directories of one cluster only"

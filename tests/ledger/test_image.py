@@ -88,7 +88,7 @@ def test_a_cut_image_is_refused_and_the_ledger_stays_what_it_was() -> None:
     whole = b"".join(chunks)
 
     for cut in ([], chunks[:1], chunks[:-1], [whole[:-1]], [whole[:3]], [whole, b"x"], [*chunks, chunks[-1]]):
-        with pytest.raises(ValueError, match="image"):
+        with pytest.raises(ValueError, match="snapshot"):
             ledger.load(cut)()
 
     assert ledger.state_digest() == digest

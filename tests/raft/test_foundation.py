@@ -209,7 +209,7 @@ def test_a_node_of_another_founding_is_not_heard(clock: Clock) -> None:
 
     ours, theirs = engine(new, "n1"), engine(old, "n3")
 
-    assert "belong to two foundings of cluster lab" in refusal(ours.hello("n3"), theirs.hello("n1"), ["n3"])
+    assert "have different bootstrap ids for cluster lab" in refusal(ours.hello("n3"), theirs.hello("n1"), ["n3"])
     assert refusal(ours.hello("n3"), engine(new, "n3").hello("n1"), ["n3"]) == ""
 
 

@@ -15,7 +15,7 @@ ENVIRONMENT: Final = {
     "RAFTPAY_CERTIFICATE": "Your certificate or `.token` file, unless `--certificate` is given.",
     "RAFTPAY_PURE": "If set, a node runs the ledger in Python although compiled code is installed.",
     "NO_COLOR": "If set, a terminal gets no colours.",
-    "AWS_*": "Credentials, region and endpoint for [backups in S3](../guides/backup-targets.md).",
+    "AWS_*": "Credentials, region, endpoint and `AWS_READ_TIMEOUT` for [backups in S3](../guides/backup-targets.md).",
 }
 
 
