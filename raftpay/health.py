@@ -19,6 +19,9 @@ def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
         return ""
     if leader.shipping is None:
         return f"{leader.name} has no [backup] in its cluster file. Every node needs that section"
+    # A node that stands in has yet to read that object.
+    if damaged := next((name for name, info in backups.items() if info.damage), None):
+        return f"a restore would fail. {damaged} reports: {backups[damaged].damage}"
     # While the task passes from one node to another, the leader knows how far behind the backup is.
     shipping = {name: info for name, info in backups.items() if info.is_shipping} or {leader.name: leader.shipping}
     # A node that has just started, or whose ledger lags, does not know for how long the backup has been stalled.

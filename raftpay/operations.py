@@ -228,12 +228,14 @@ class ShippingInfo(Struct, frozen=True):
     behind_s: how long ago the backup could restore everything that the node had applied.
     problem: why it is stalled, or "".
     has_caught_up: False if that has not been so since the node started; behind_s then counts from its start.
+    damage: a damaged object that this node has found there and cannot replace, or "".
     """
 
     is_shipping: bool
     behind_s: float
     problem: str
     has_caught_up: bool = True
+    damage: str = ""
 
 
 class EpochInfo(Struct, frozen=True):

@@ -57,19 +57,20 @@ def _consequence(found: Opening) -> str:
     other = found.predecessor
     if found.epoch.is_copy:
         return "This is a test copy: opening it affects no other cluster."
-    if other is None or not other.is_fenced:
+    by_hand = (
+        "Stop its nodes for good, and those of any cluster that has taken over from it, or there will be two ledgers."
+    )
+    if other is None or not (other.time or other.is_fenced):
         founding_id = found.epoch.origin_id if other is None else other.founding_id
-        why = "this cluster has no [backup] target" if other is None else "it is not known to watch this backup target"
-        return (
-            f"Warning: opening may not stop the cluster that had this ledger (bootstrap id {founding_id:x}): {why}. "
-            "Stop its nodes for good, and those of any cluster that has taken over from it, or there will be two "
-            "ledgers."
-        )
+        why = "this cluster has no [backup] target" if other is None else "it does not back up to this target"
+        which = f"the cluster that had this ledger (bootstrap id {founding_id:x})"
+        return f"Warning: opening cannot stop {which}: {why}. {by_hand}"
     nodes = "".join(f", {name} at {address}" for name, address in other.nodes.items())
     last = f"Its last backup was {duration(max(0, time.time() - other.time / 1e9))} ago. " if other.time else ""
     return (
         f"Opening closes the other cluster for good: bootstrap id {other.founding_id:x}{nodes}. {last}"
         "For a test, use `raftpay restore --copy` instead."
+        + ("" if other.is_fenced else f" It may not watch this target, though. {by_hand}")
     )
 
 

@@ -37,9 +37,9 @@ DRILL_WARNING_S: Final = 365 * 86_400
 def status(settings: Settings, watch: bool) -> int:
     """Show every node: role, term, committed and applied index, lag, up or down.
 
-    The members are those named by the nodes, whatever the cluster file says. Exits with 3 if there is no leader, or an
-    open ledger cannot take payments; with 1 if it can, but its backup has been stalled for 30 seconds; otherwise with
-    0, even if a minority of the nodes is down.
+    The members are those named by the nodes, whatever the cluster file says. Exits with 3 if there is no leader, an
+    open ledger cannot take payments, or another cluster has taken over; with 1 if the backup has been stalled for 30
+    seconds or is damaged; otherwise with 0, even if a minority of the nodes is down, or the ledger is yet to be opened.
     """
     if watch:
         if settings.is_json:
@@ -47,7 +47,7 @@ def status(settings: Settings, watch: bool) -> int:
         _watch(settings)
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     emit(_value(settings, view), is_json=settings.is_json, table=lambda: tables(settings, view))
-    if view.leader is None or view.leader.refusal:
+    if view.leader is None or view.leader.refusal or view.leader.epoch.is_ended:
         return ExitCode.NODE_FAILED
     return ExitCode.REFUSED if _backup_problem(view) else ExitCode.OK
 

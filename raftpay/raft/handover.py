@@ -158,7 +158,7 @@ class Handover:
         if not successors or now() < self._next_s:
             return False
         self._next_s = now() + every_s
-        self._asked = next((name for name in successors if name != self._asked), successors[0])
+        self._asked = min((name for name in successors if name > self._asked), default=min(successors))
         logger.warning("%s, asking another node to lead node=%s", why, self._asked)
         self._engine.hand_over(self._asked)
         return True

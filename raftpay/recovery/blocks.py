@@ -28,6 +28,8 @@ _LINK: Final = "([0-9a-f]{16})"
 _CHAINED: Final = re.compile(f"[0-9/]+/{_NUMBER}-{_NUMBER}-{_NUMBER}-{_LINK}-{_LINK}-[0-9a-f]{{64}}")
 _UNCHAINED: Final = re.compile(f"{_NUMBER}-{_NUMBER}-{_NUMBER}-[0-9a-f]{{64}}")
 _LOOK_BACK_MIN: Final = 64
+# More entries than a node of format 1 ships in one block.
+_OVERLAP_MAX: Final = 65_536
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,21 +107,23 @@ class Log:
 
         limit: of each format. is_chained: format 1 is looked at only if the other leaves a gap.
         """
-        new = list(islice(self.chained(index), limit))
-        if new and not gaps(by_first(new), index):
-            return by_first(new if is_chained else [*new, *islice(self.unchained(index), limit)])
-        return by_first(
-            [*new, *islice((block for block in self._unchained_around(index) if block.last >= index), limit)]
-        )
+        new = by_first(islice(self.chained(index), limit))
+        is_enough = bool(new) and not gaps(new, index)
+        if is_enough and is_chained:
+            return new
+        old = self._unchained_around(index, _OVERLAP_MAX if is_enough else index)
+        return by_first([*new, *islice((block for block in old if block.last >= index), limit)])
 
-    def _unchained_around(self, index: int) -> Iterator[Block]:
+    def _unchained_around(self, index: int, distance_max: int) -> Iterator[Block]:
         """Like `unchained`, from some blocks before the entry on: one of those may reach beyond it."""
         if self._store.list(self._unchained, limit=1):
             for start in _backwards(index, _LOOK_BACK_MIN):
                 blocks = self.unchained(start)
                 first = next(blocks, None)
-                if first is not None and (first.first <= index or start == 0):
+                if first is not None and first.first <= index:
                     return chain([first], blocks)
+                if start == 0 or index - start >= distance_max:
+                    return chain([] if first is None else [first], blocks)
         return iter(())
 
     def head(self, near: int) -> Block | None:

@@ -17,6 +17,7 @@ from raftpay.recovery.heirs import CLOCK_RATE_MAX, Succession, line_of
 from raftpay.recovery.lanes import Lane
 from raftpay.recovery.target import Target
 from raftpay.recovery.threads import side_by_side
+from raftpay.storage.origin_nodes import read_origin_nodes
 
 # An idle cluster logs something every ten seconds.
 _SILENCE_S: Final = 30.0
@@ -95,11 +96,12 @@ class Inheriting:
         backups, cluster_id, own = self._target.open(), self._target.cluster_id, self._raft.founding_id
         line = line_of(backups.store, cluster_id, self._machine.epoch.origin_id)
         last = line[line.index(own) - 1] if own in line else line[-1]
-        states = backups.newest_states(cluster_id, last, 1)
+        states = backups.newest_states(cluster_id, last)
+        noted = read_origin_nodes(self._target.replica.disk) if last == line[0] else {}
         head = backups.log(cluster_id, last).head(max([self._machine.epoch.index, *(state.index for state in states)]))
         return line, Predecessor(
             founding_id=last,
-            nodes=states[0].peers if states else {},
+            nodes=next((state.peers for state in states if state.peers), noted),
             time=max([0 if head is None else head.time_ns, *(state.taken_ns for state in states)]),
             is_fenced=bool(Succession(backups.store, cluster_id, last).leases_s()),
         )
@@ -130,10 +132,11 @@ class Inheriting:
         if running := [place for place, answer in zip(places, answers, strict=True) if answer]:
             return f"it is running: {', '.join(running)}. {_A_TEST}. If it is not, stop those nodes first"
         silent = [place for place, answer in zip(places, answers, strict=True) if answer is None]
-        if 2 * len(silent) > len(places):
+        if 2 * len(silent) > len(places) or (found.time and not places):
+            why = f"no answer from {', '.join(silent)}" if places else "its addresses are not known"
             return (
-                f"it may only be out of reach: no answer from {', '.join(silent)}. {_A_TEST}. If that cluster is gone "
-                f"for good, run `raftpay open --replace {found.founding_id:x}`"
+                f"it may still be running: {why}. {_A_TEST}. If that cluster is gone for good, run "
+                f"`raftpay open --replace {found.founding_id:x}`"
             )
         return ""
 

@@ -57,6 +57,7 @@ class Keeping:
     """Lives on the event loop.
 
     broken_s: since then a restore has not been known to work; infinite while it is.
+    damage: a damaged object that may not be removed, and what to do; "" for none.
     _state, _files: the last state that this node has shipped, and the files of its snapshot by their places.
     _checked: up to this entry the log has been checked at least once. _skipped: a state must not begin before it.
     _damaged: the names of such blocks. _read_back: the last object read back. _debt_bytes: read beyond the limit.
@@ -72,7 +73,7 @@ class Keeping:
         self._state_due_s = self._check_due_s = self._expire_due_s = 0.0
         self._checked = self._skipped = self._debt_bytes = 0
         self._damaged: set[str] = set()
-        self._read_back = ""
+        self._read_back = self.damage = ""
 
     def start(self) -> None:
         self._lane.begin(self._lane.repeat("backup cannot be restored", self._round, self._wait))
@@ -117,7 +118,7 @@ class Keeping:
 
     async def _round(self) -> None:
         # It goes on after a failure or a gap although another node ships by now: that one may not know of it.
-        if not self._target.is_used or not (self._is_on_duty() or self.broken_s < math.inf):
+        if not self._target.is_used or not (self._is_on_duty() or self.broken_s < math.inf or self.damage):
             self._check_due_s = 0.0
             return
         try:
@@ -241,9 +242,10 @@ class Keeping:
                     try:
                         backups.store.remove(name)
                     except StorageError as error:
-                        raise StorageError(f"{damage}. Remove it, and this node ships it again: {error}") from error
+                        self.damage = f"{damage}. Remove it, and this node ships it again: {error}"
+                        raise StorageError(self.damage) from error
                 return name
-            self._read_back, self._debt_bytes = name, self._debt_bytes + sizes[name]
+            self._read_back, self._debt_bytes, self.damage = name, self._debt_bytes + sizes[name], ""
         return ""
 
     async def _mend_log(self, start: int) -> list[Block] | None:
@@ -252,7 +254,7 @@ class Keeping:
         A standby needs earlier entries as well, so each is checked once even if a snapshot has it by now.
         """
         journal, last = self._replica.journal, self._progress.next - 1
-        begin = min(start, self._checked or start)
+        begin = min(start, max(self._checked or start, journal.first_index - 1))
         found = await self._lane.run(lambda: list(self._target.log().chained(begin + 1)))
         self._damaged &= {block.name for block in found}
         blocks = by_first(block for block in found if block.name not in self._damaged)

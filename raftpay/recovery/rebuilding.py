@@ -14,6 +14,7 @@ from raftpay.archive.deriving import derive_all
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.ledger import Ledger
 from raftpay.ledger.window import WindowSizes
+from raftpay.raft.entries import MEMBERS
 from raftpay.recovery.backups import Backups, History, Recipe, SnapshotObject
 from raftpay.recovery.threads import side_by_side
 from raftpay.replica.replay import apply_entry
@@ -35,6 +36,7 @@ class Rebuilt:
     """The books of one founding of a cluster after the log entry `index`, which is of that term.
 
     complete_until: ledger time; nothing that was acknowledged up to then is missing.
+    members: the last configuration in the backup, encoded; b"" if unknown.
     """
 
     cluster_id: str
@@ -43,6 +45,7 @@ class Rebuilt:
     term: int
     complete_until: int
     replica: Replica
+    members: bytes = b""
 
 
 @contextmanager
@@ -77,13 +80,15 @@ def rebuilt(
                 on_damage(f"{error}. Rebuilding the same ledger from an older snapshot, with more of the log")
         term, index = (0, 0) if recipe.snapshot is None else (recipe.snapshot.term, recipe.snapshot.index)
         _compare(replica, recipe, index, differences)
+        members = b"" if replica.snapshots.newest is None else replica.snapshots.newest.header.members
         for entry in backups.entries(recipe):
+            members = entry.payload[1:] if entry.payload[:1] == MEMBERS else members
             _take(entry, replica)
             _compare(replica, recipe, entry.index, differences)
             term = entry.term
         for difference in differences.values():
             raise difference
-        yield Rebuilt(recipe.cluster_id, recipe.founding_id, recipe.index, term, replica.ledger.time, replica)
+        yield Rebuilt(recipe.cluster_id, recipe.founding_id, recipe.index, term, replica.ledger.time, replica, members)
 
 
 def index_before(

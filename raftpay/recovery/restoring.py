@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.ledger.window import WindowSizes
-from raftpay.raft.members import FOUNDING_INDEX, Member, encode_members, founding_id
+from raftpay.raft.members import FOUNDING_INDEX, Member, decode_members, encode_members, founding_id
 from raftpay.recovery.backups import Backups, Recipe, SnapshotObject
 from raftpay.recovery.rebuilding import Rebuilt, copy_state, rebuilt
 from raftpay.replica.machine import COMMAND_VERSION
@@ -21,6 +21,7 @@ from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import Disk
 from raftpay.storage.files import finish
 from raftpay.storage.hard_state import HardStateFile, draw_incarnation
+from raftpay.storage.origin_nodes import save_origin_nodes
 from raftpay.storage.records import cluster_hash
 from raftpay.storage.restore_point import save_restore_point
 from raftpay.storage.snapshots import SnapshotHeader, Written
@@ -114,6 +115,10 @@ def begin_with(
         for name, directory in directories.items():
             if point:
                 save_restore_point(directory.disk, point)
+            if books.members:
+                save_origin_nodes(
+                    directory.disk, {name: old.peer for name, old in decode_members(books.members).items()}
+                )
             directory.assign(config.cluster_id, name)
         return _described(books, now_ns)
 

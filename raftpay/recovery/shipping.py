@@ -95,7 +95,8 @@ class Shipping:
     def info(self) -> ShippingInfo:
         is_shipping = self._target.is_used and (self._place() == 0 or self._is_standing_in)
         behind_s = self._now_s() - min(self._complete_s, self._keeping.broken_s)
-        return ShippingInfo(is_shipping, behind_s, self.problem or self._keeping.problem, self._has_caught_up)
+        problem = self.problem or self._keeping.problem
+        return ShippingInfo(is_shipping, behind_s, problem, self._has_caught_up, self._keeping.damage)
 
     @property
     def shipped_index(self) -> int:

@@ -193,7 +193,8 @@ def current(histories: Sequence[History]) -> History:
     here = {one.founding_id for one in opened}
     ends = [one for one in opened if not one.heir or one.heir not in here] or opened
     last = max(ends, key=lambda one: one.last_ns)
-    if rivals := [one for one in ends if one is not last and one.last_ns > last.first_ns]:
+    began_ns = (last if last.whole is None or len(ends) == 1 else last.whole()).first_ns
+    if rivals := [one for one in ends if one is not last and one.last_ns > began_ns]:
         raise Rejected(
             f"two clusters named {last.cluster_id} have backed up here at the same time, with the bootstrap ids "
             f"{rivals[0].founding_id:x} and {last.founding_id:x}. One may be a test. Compare them with `raftpay backup "

@@ -112,6 +112,13 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
         ({"shipping": WATCHING}, {"shipping": WATCHING}, 0, "n1 leads"),
         ({"shipping": ShippingInfo(False, 40.0, "")}, {}, 1, "stalled for 40 s"),
         ({}, {"shipping": ShippingInfo(True, 0.0, "")}, 1, "n1 has no [backup] in its cluster file"),
+        (
+            {"shipping": ShippingInfo(True, 1.0, "")},
+            {"shipping": ShippingInfo(True, 9.0, "", True, "x")},
+            1,
+            "would fail",
+        ),
+        ({"epoch": EpochInfo(is_open=False, is_ended=True)}, {}, 3, "closed for good"),
         ({"epoch": EpochInfo(2, is_copy=True)}, {}, 0, "TEST COPY of cluster test"),
     ],
     ids=[
@@ -124,6 +131,8 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
         "a takeover",
         "nobody ships",
         "no fence",
+        "damage",
+        "taken over",
         "a copy",
     ],
 )

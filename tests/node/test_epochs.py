@@ -187,12 +187,23 @@ def test_a_cluster_whose_hosts_say_that_it_is_down_need_not_be_named(
     async def scenario() -> None:
         async with run_cluster(settings) as old:
             first = await old.leader()
+            shipper = min(await old.followers(), key=lambda node: node.name)
             await until(backups.states)
+            shipper.raft.snapshots.is_wanted = True
+            await until(lambda: shipper.raft.snapshot_index)
+            shipper.shipping._keeping._state_due_s = 0.0
+            await until(lambda: backups.history("test").snapshots)
         async with running(restored(target, tmp_path / "new", settings)) as new:
             leader = await new.leader()
+            # States of format 1 name no nodes: the restore has noted them.
+            for state in target.glob("states/*"):
+                state.rename(tmp_path / state.name)
+            client = await new.client(leader)
+            nodes = (await client.call("opening"))["predecessor"]["nodes"]
+            assert nodes == {name: node.peer for name, node in old.config.nodes.items()}
 
-            assert await opened(await new.client(leader)) is None
-            assert backups.history("test", first.raft.founding_id).heir == leader.raft.founding_id
+            assert await opened(client) is None
+            assert Succession(backups.store, "test", first.raft.founding_id).heir() == leader.raft.founding_id
 
     run_scenario(scenario)
 

@@ -76,11 +76,11 @@ def test_the_line_of_successors_leads_past_one_that_never_backed_up(backups: Bac
 def test_of_two_clusters_that_back_up_side_by_side_none_is_chosen_in_silence(tmp_path: Path) -> None:
     backups = Backups(FolderStore(tmp_path / "other"))
     (tmp_path / "other").mkdir()
-    for day, founding in ((1, FIRST), (2, HEIR), (3, FIRST), (4, HEIR)):
-        put_state(backups, day, 1, day, founding)
+    for day in range(1, 15):
+        put_state(backups, day, 1, day, FIRST if day in (1, 3) else HEIR)
 
     with pytest.raises(Rejected, match="choose one with --founding"):
-        backups.history(CLUSTER)
+        backups.history(CLUSTER, is_whole=False)
 
 
 def test_a_restored_ledger_that_nobody_has_opened_is_not_the_newest(tmp_path: Path) -> None:

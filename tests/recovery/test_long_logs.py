@@ -102,7 +102,9 @@ def replica(index: int, founding: int, epoch: Epoch) -> SimpleNamespace:
     raft.options = SimpleNamespace(entry_bytes_max=1000)
     journal = SimpleNamespace(first_index=2, entry=entry)
     journal.entries = lambda first, last, bytes_max: [*map(entry, range(first, last + 1))]
-    return SimpleNamespace(raft=raft, machine=machine, journal=journal, disk=None)
+    return SimpleNamespace(
+        raft=raft, machine=machine, journal=journal, disk=SimpleNamespace(exists=lambda _name: False)
+    )
 
 
 async def costs(root: Path, count: int, *, is_chained: bool) -> dict[str, tuple[int, int]]:
@@ -174,3 +176,13 @@ def test_a_million_blocks_take_at_most_twice_the_requests_and_memory_of_a_thousa
             assert memory <= 2 * short[name][1], name
 
     run_scenario(scenario)
+
+
+@pytest.mark.parametrize("first", [996, 300])
+def test_a_block_of_format_1_that_reaches_beyond_the_chained_log_is_found(tmp_path: Path, first: int) -> None:
+    """During an upgrade, a node of the previous release has taken over the shipping."""
+    backups = Backups(FolderStore(tmp_path))
+    backups.put_entries(CLUSTER, FOUNDING, [entry(999), entry(1000)])
+    backups.store.put_new(f"log-{CLUSTER}-{FOUNDING}/{first:020d}-{1005:020d}-{0:020d}-{'0' * 64}", b"")
+
+    assert [block.last for block in backups.log(CLUSTER, FOUNDING).since(1000)] == [1005, 1000]
