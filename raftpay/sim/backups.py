@@ -5,11 +5,13 @@ if all nodes had been lost then. It must hold that
 1. it has every entry that a node had reported as backed up, unless the target had lost objects, and none that was never
    committed;
 2. each entry gives the results that it gave on the nodes, and the ledger is the one that the log gives;
-3. what `raftpay reconcile` lists as missing is what it lacks: nothing else, and nothing less.
+3. what `raftpay reconcile` lists as missing is what it lacks: nothing else, and nothing less;
+4. with a lease, all of that was acknowledged within one lease, unless the target has lost objects.
 
 Called by run.py, and by the operators in upkeep.py, standby.py and trials.py.
 """
 
+import math
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -28,6 +30,7 @@ from raftpay.recovery.backups import Backups
 from raftpay.recovery.comparing import compare_transfers, pages
 from raftpay.recovery.rebuilding import Rebuilt, rebuilt
 from raftpay.replica.replica import ReplicaParts
+from raftpay.sim.history import ANSWERED, CLOCK_RATE_ERROR_MAX, History
 from raftpay.sim.invariants import Invariants
 from raftpay.sim.life import NEXT_COMMAND_VERSION, Life, WatchedMachine
 from raftpay.sim.loop import Schedule
@@ -85,6 +88,7 @@ class Vault:
         self.shipped_index, self.has_lost = 0, False
         # What the target had when everything was lost, and what must be in that; None for no promise.
         self._left: tuple[dict[str, bytes], int | None] | None = None
+        self._lost_s = math.inf
         if self.is_used:
             schedule.at(self._rng.uniform(*LOST_S), self._lose_all)
 
@@ -117,6 +121,7 @@ class Vault:
         self.shipped_index = max(self.shipped_index, index)
 
     def _lose_all(self) -> None:
+        self._lost_s = min(self._lost_s, self._schedule.now_s)
         self._left = self._left or (dict(self.objects), None if self.has_lost else self.shipped_index)
 
     @contextmanager
@@ -174,6 +179,20 @@ class Vault:
                 f"the backup reaches to {books.index}, and {self._invariants.commit_max} is the last committed",
             )
         self._invariants.restored_digests.setdefault(books.index, books.replica.ledger.state_digest())
+
+    def check_lease(self, history: History, time: int) -> None:
+        """history: of the first cluster. time: the restored or promoted ledger lacks what is later."""
+        lease_s, end_s = self.story.lease_s, self._lost_s if self.story.ending is Ending.KEPT else math.inf
+        answered = [one for one in history.attempts if one.outcome == ANSWERED and one.answered_s <= end_s]
+        lost_s = [one.answered_s for one in answered if one.time > time]
+        if lease_s is None or self.has_lost or not lost_s:
+            return
+        if (span_s := max(lost_s) - min(lost_s)) > lease_s * (1 + CLOCK_RATE_ERROR_MAX):
+            raise self._invariants.trace.violated(
+                "a lease bounds the loss",
+                f"what was acknowledged in {span_s:.1f} s from {min(lost_s):.2f} s on is lost, with a lease of "
+                f"{lease_s} s",
+            )
 
     def check_missing(self, whole: Ledger, restored: Ledger) -> None:
         """whole: with everything that was ever committed."""

@@ -292,6 +292,7 @@ class Simulation:
             digest = ledger.state_digest()
             if restored is not None:
                 self.vault.check_missing(ledger, restored)
+                self.vault.check_lease(self.history, restored.time)
         self.cluster.check_books(digest)
         self.workload.told.check(*self.standby.check(ledger))
 

@@ -34,7 +34,7 @@ from raftpay.recovery.rebuilding import Rebuilt
 from raftpay.sim.backups import FOLLOWS, Site, Vault
 from raftpay.sim.clients import Program
 from raftpay.sim.cluster import SimCluster
-from raftpay.sim.history import ANSWERED, CLOCK_RATE_ERROR_MAX, FOUNDED
+from raftpay.sim.history import FOUNDED
 from raftpay.sim.plan import Fault, plan
 from raftpay.sim.restores import program_for, restored_cluster
 from raftpay.sim.settings import client_address
@@ -314,18 +314,5 @@ class Standby:
                         f"that is {self.epoch.time}; of {then} it has {now}",
                     )
         self._vault.check_missing(first, ledger)
-        self._check_lease(self.epoch.time)
+        self._vault.check_lease(self._first.world.history, self.epoch.time)
         return ledger, lost
-
-    def _check_lease(self, time: int) -> None:
-        """time: the successor lacks what is later."""
-        attempts, lease_s = self._first.world.history.attempts, self._story.lease_s
-        lost_s = [one.answered_s for one in attempts if one.outcome == ANSWERED and one.time > time]
-        if lease_s is None or self._vault.has_lost or not lost_s:
-            return
-        if (span_s := max(lost_s) - min(lost_s)) > lease_s * (1 + CLOCK_RATE_ERROR_MAX):
-            raise self._trace.violated(
-                "a lease bounds the loss",
-                f"the successor lacks what was acknowledged in {span_s:.1f} s from {min(lost_s):.2f} s on, with a "
-                f"lease of {lease_s} s",
-            )
