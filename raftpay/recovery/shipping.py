@@ -18,7 +18,7 @@ from typing import Final
 
 from raftpay.errors import StorageError
 from raftpay.operations import ShippingInfo
-from raftpay.recovery.blocks import PAGE, Block, by_first, continuing, link_at, may_be_same
+from raftpay.recovery.blocks import PAGE, UNKNOWN, Block, by_first, continuing, link_at, may_be_same
 from raftpay.recovery.keeping import Keeping, Progress
 from raftpay.recovery.lanes import Lane, rest
 from raftpay.recovery.taking import another_log
@@ -59,6 +59,7 @@ class Shipping:
     _marks: those beyond `_reach`. _complete_s: the time of the last one within it.
     _led_s: since then this node has known a leader.
     _head: the target's last block when this node first looked, until it has applied that far.
+    _state_index: the entry of the target's newest state at that time; 0 for none.
     _is_stale: others may have shipped since this node looked. _short: entries that are yet to be written as one block.
     """
 
@@ -71,6 +72,7 @@ class Shipping:
         self._marks: list[_Mark] = []
         self._led_s = math.inf
         self._head: Block | None = None
+        self._state_index = 0
         self._is_stale, self._is_standing_in = True, False
         self._short: list[Sequence[Entry]] = []
         self._progress = Progress()
@@ -188,7 +190,9 @@ class Shipping:
         Raises StorageError, also if they differ.
         """
         raft, journal = self._raft, self._target.replica.journal
-        head = self._head = self._head or await self._lane.run(partial(self._find_head, raft.last_index))
+        if self._head is None:
+            self._head, self._state_index = await self._lane.run(partial(self._find_head, raft.last_index))
+        head = self._head
         if head is not None:
             if head.last > raft.applied_index and not (raft.is_ready and head.last > raft.last_index):
                 return False
@@ -197,11 +201,16 @@ class Shipping:
                 raise StorageError(self.fork)
         self._reach = journal.first_index - 1 if head is None else head.last
         self.is_confirmed, self.fork, self._progress.next = True, "", self._reach + 1
+        if self._lease_s < math.inf and self._state_index and head is not None and head.after != UNKNOWN:
+            # A gap may lie before the last block, and a lease must not be renewed over it. The next look tells.
+            self._reach = min(self._reach, self._state_index)
         return True
 
-    def _find_head(self, last_index: int) -> Block | None:
+    def _find_head(self, last_index: int) -> tuple[Block | None, int]:
+        """The target's last block, and the entry of its newest state."""
         states = self._target.open().newest_states(self._target.cluster_id, self._raft.founding_id, 1)
-        return self._target.log().head(max([last_index, *(state.index for state in states)]))
+        state_index = max((state.index for state in states), default=0)
+        return self._target.log().head(max(last_index, state_index)), state_index
 
     async def _look(self) -> bool:
         """Learn what others have shipped. Returns whether they have got further than this node knew."""

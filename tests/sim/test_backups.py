@@ -2,14 +2,17 @@
 
 import random
 from collections import defaultdict
+from contextlib import closing
 
 import pytest
 
 from raftpay.errors import StorageError
+from raftpay.raft.determinism import clock_replaced
+from raftpay.recovery.bucket import ReplyError
 from raftpay.sim.loop import Schedule
-from raftpay.sim.run import Plan, simulate
+from raftpay.sim.run import Plan, Simulation, simulate, undisturbed
 from raftpay.sim.story import BLOCKS, FAIR, HISTORY, LEASES, SNAPSHOTS, STATES, Story
-from raftpay.sim.target import OUTAGES, Way, Weather
+from raftpay.sim.target import OUTAGES, SimRequests, Way, Weather
 from tests.sim.remedies import backups, standbys
 from tests.sim.remedies.removal import Removal
 from tests.sim.remedies.search import search
@@ -34,6 +37,36 @@ def test_a_story_passes_with_its_safeguard_and_fails_without(removal: Removal) -
     found = search(removal, nodes=3, first=removal.first, seeds=3, requests=20)
 
     assert (found.violation, found.whole_fails) == (removal.violation, 0), found
+
+
+def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The journal was compacted before it was shipped, and the nodes restarted before a snapshot closed the gap."""
+    simulation = Simulation(Plan(1, kinds=(), story=Story(lease_s=2.0)), links={})
+    objects, put = simulation.vault.objects, SimRequests.put
+
+    def put_only_the_log(requests: SimRequests, name: str, data: bytes, *, has_checksum: bool) -> None:
+        if name.startswith((STATES, SNAPSHOTS)):
+            raise ReplyError(503, "SlowDown")
+        put(requests, name, data, has_checksum=has_checksum)
+
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock), undisturbed():
+        simulation.begin()
+        simulation._pass_time(10.0, lambda: simulation.vault.shipped_index > 0)
+        monkeypatch.setattr(SimRequests, "put", put_only_the_log)
+        simulation._wait(3.0)
+        simulation.cluster.switch_off()
+        stopped_s = simulation.schedule.now_s
+        for name in sorted(name for name in objects if name.startswith(BLOCKS))[:-1]:
+            del objects[name]
+
+        simulation.cluster.switch_on()
+        simulation._wait(4.0)
+        last_s = max(attempt.answered_s for attempt in simulation.history.attempts)
+        monkeypatch.undo()
+        simulation._wait(8.0)
+
+    assert 0 < last_s <= stopped_s
+    assert max(attempt.answered_s for attempt in simulation.history.attempts) > stopped_s
 
 
 @pytest.mark.parametrize("weather", OUTAGES)
