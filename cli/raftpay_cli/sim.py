@@ -187,7 +187,7 @@ def _counted(counts: Counts) -> list[tuple[str, str]]:
             f"{counts.scrubs:,} passes, {counts.scrub_found:,} damaged files found, {counts.scrub_repaired:,} "
             f"repaired, {counts.healed:,} disks intact again",
         ),
-        ("books", f"{counts.wrong_books:,} nodes stopped because their books were not those of a majority"),
+        ("ledgers", f"{counts.wrong_books:,} nodes stopped because their ledger had diverged"),
     ]
 
 

@@ -46,7 +46,7 @@ def alter(member: SimNode, rng: random.Random, struck: Counter[tuple[str, str]],
             answered_s += LOOK_S
         if answered_s >= NOTICED_S:
             raise member.world.invariants.trace.violated(
-                "wrong books are noticed", f"{member.name} has answered for {NOTICED_S} s from a corrupt balance"
+                "a diverged ledger is noticed", f"{member.name} has answered for {NOTICED_S} s from a corrupt balance"
             )
         schedule.after(LOOK_S, look, history.floor, answered_s)
 

@@ -132,4 +132,4 @@ class SimCluster:
         for member in self.present():
             if member.life is not None and member.life.replica.ledger.state_digest() != digest:
                 trace = self.world.invariants.trace
-                raise trace.violated("digests are equal", f"{member.name} has other books than the log gives")
+                raise trace.violated("digests are equal", f"{member.name} has another ledger than the log gives")

@@ -126,7 +126,7 @@ class History:
         if self._end is not None and attempt.time > self._end:
             raise self._trace.violated(
                 "never two ledgers that acknowledge",
-                f"{attempt} was answered, and another cluster goes on with the books as of {self._end}",
+                f"{attempt} was answered, and another cluster has taken over as of {self._end}",
             )
         self._note_answer(attempt, is_late_enough=attempt.time > attempt.floor)
 
@@ -180,7 +180,7 @@ class History:
                 audit.lineage = epoch.lineage
             if index in restored and audit.ledger.state_digest() != restored[index]:
                 raise self._trace.violated(
-                    "digests are equal", f"a snapshot of entry {index} held other books than the log gives"
+                    "digests are equal", f"a snapshot of entry {index} held another ledger than the log gives"
                 )
         audit.conclude()
         return audit.ledger
@@ -311,7 +311,7 @@ class _Audit:
             self._check(key, attempts)
         for line in self.ledger.recount():
             if (line.debits_posted, line.debits_pending) != (line.credits_posted, line.credits_pending):
-                raise self._trace.violated("books balance", str(line))
+                raise self._trace.violated("the ledger balances", str(line))
 
     def _check(self, key: Key, attempts: list[Attempt]) -> None:
         answered = 0

@@ -333,7 +333,7 @@ class Invariants:
             if raft.members_index == FOUNDING_INDEX and self.founding is None:
                 self.founding = raft.members
             elif raft.members_index == FOUNDING_INDEX and raft.members != self.founding:
-                raise self.trace.violated("founded once", f"{life.name} begins with {raft.members}")
+                raise self.trace.violated("bootstrapped once", f"{life.name} begins with {raft.members}")
         role = raft.role
         if role != life.role_seen:
             life.role_seen = role

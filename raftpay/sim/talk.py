@@ -42,7 +42,7 @@ class Talk:
 
     def _check_question(self, name: str, number: int) -> None:
         if (name, number) in self._asked:
-            raise self._trace.violated("question numbers are unique", f"{name} asks question {number} again")
+            raise self._trace.violated("query numbers are unique", f"{name} uses query number {number} again")
         self._asked.add((name, number))
 
     def _check_given(self, life: Watched, receiver: str, file: str) -> None:

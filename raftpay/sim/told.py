@@ -71,7 +71,7 @@ class Told:
             if is_his is not self._is_made[transfer_id] and (is_his or transfer_id not in lost):
                 raise self._trace.violated(
                     "what the payer was told last is true",
-                    f"of {transfer} he was told {words!r}; the books have {found}",
+                    f"of {transfer} he was told {words!r}; the ledger has {found}",
                 )
         for ids in self._lists.values():
             times = [found.timestamp for found in ledger.lookup_transfers(ids) if found is not None]

@@ -161,7 +161,7 @@ class Volumes:
             self.is_busy = False
         elif self._schedule.now_s > end_s:
             raise self._invariants.trace.violated(
-                "older copies are noticed", f"{member.name} still counts as the incarnation that it was before"
+                "older copies are noticed", f"{member.name} still has its old data directory id"
             )
         else:
             self._schedule.after(LOOK_S, partial(self._look, member, knowing, end_s, is_killed=is_killed))

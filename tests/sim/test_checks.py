@@ -201,7 +201,7 @@ def test_a_node_that_goes_on_with_wrong_books_is_found(monkeypatch: pytest.Monke
 
     outcome = first_failure(range(2, 4), Plan(0, kinds=("alter",)))
 
-    assert outcome.violation == "wrong books are noticed"
+    assert outcome.violation == "a diverged ledger is noticed"
 
 
 def test_a_failing_run_is_shortened_and_still_fails(monkeypatch: pytest.MonkeyPatch) -> None:
