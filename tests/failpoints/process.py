@@ -44,7 +44,7 @@ def main() -> None:
             importlib.import_module(module)
     directory_module.RealDisk = store_module.RealDisk = WatchedDisk
     # All ship at once, also the one that is to end.
-    shipping_module.Shipping._is_chosen = lambda self: self._replica.raft.founding_id != 0
+    shipping_module.Shipping._place = lambda _self: 0
     run_module.Node = SmallNode
     for _ in sys.stdin:
         launcher = os.getpid()
