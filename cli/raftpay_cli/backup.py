@@ -29,7 +29,7 @@ identity_option = click.option(
     "--identity",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
-    help="What reads encrypted backups: the file made by `raftpay backup key`.",
+    help="Decrypts the backups: backup.identity, made by `raftpay backup key`.",
 )
 
 

@@ -65,7 +65,7 @@ def global_options() -> list[click.Parameter]:
             metavar="PATH",
             expose_value=False,
             callback=_setter("given_certificate"),
-            help="Your client certificate. Default: $RAFTPAY_CERTIFICATE, or the one in the cluster file.",
+            help="Your certificate or token file. Default: $RAFTPAY_CERTIFICATE, or the one in the cluster file.",
         ),
         click.Option(
             ["--deadline"],

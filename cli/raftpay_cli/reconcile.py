@@ -100,7 +100,7 @@ def reconcile(
 
     \b
     raftpay reconcile --old /mnt/n2-old --old /mnt/n3-old --csv lost.csv
-    raftpay reconcile --old file:///mnt/backup --mistake wire-17 --csv lost.csv
+    raftpay reconcile --old file:///mnt/backup/raftpay --mistake wire-17 --csv lost.csv
     """
     if no_mistake and mistakes:
         raise click.UsageError("--mistake and --no-mistake exclude each other")

@@ -74,8 +74,8 @@ def restore(
     addresses than before, and there may be five instead of three; the cluster id stays.
 
     \b
-    raftpay restore --from file:///mnt/backup --copy --into test-copy
-    raftpay restore --from file:///mnt/backup --to-time 2026-01-31T12:00:00Z
+    raftpay restore --from file:///mnt/backup/raftpay --copy --into test-copy
+    raftpay restore --from file:///mnt/backup/raftpay --to-time 2026-01-31T12:00:00Z
     """
     given = {"--to-index": to_index, "--to-time": to_time, "--before": before}
     points = [f"{option} {value}" for option, value in given.items() if value is not None]
@@ -113,6 +113,9 @@ def restore(
             save_durably(RealDisk(into), CONFIG_NAME, text.encode())
         settings.settle(f"The ledger is restored up to entry {index:,}.")
     emit(msgspec.to_builtins(books), is_json=settings.is_json, table=lambda: [facts(described(books))])
+    if into is None and not dry_run:
+        filled = ", ".join(str(node.data) for node in config.nodes.values())
+        say(f"Restored into {filled}. If a node runs on another host or from another folder, copy its directory there.")
     if is_copy and not dry_run:
         say(_copy_advice(into))
     elif is_standby and not dry_run:
@@ -141,7 +144,9 @@ def _local_file(settings: Settings, backups: Backups, folder: Path) -> str:
         raise ConfigError(f"{folder} has a cluster already. Name a new folder. Nothing was written")
     ids = sorted({history.cluster_id for history in backups.histories(is_whole=False)})
     if not ids:
-        raise Rejected("there is no backup there: is it another folder, or a volume that is not mounted?")
+        raise Rejected(
+            "there is no backup there. Give --from exactly the target under [backup], and check that it is mounted"
+        )
     if len(ids) > 1 and settings.config is None and not Path(CONFIG_NAME).exists():
         raise ConfigError(f"there are backups of {', '.join(ids)}. Name the cluster file of one with --config")
     is_given = len(ids) > 1 or settings.config is not None

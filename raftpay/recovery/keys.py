@@ -92,7 +92,8 @@ class Keys:
         if data.startswith(b"age-encryption.org/"):
             if self.identity is None:
                 raise ConfigError(
-                    f"{name} is encrypted. Give the file that decrypts this cluster's backups: --identity"
+                    "the backup is encrypted. Give --identity backup.identity, the file that `raftpay backup key` made "
+                    "(backup.key cannot decrypt)"
                 )
             try:
                 data = pyrage.decrypt(data, [self.identity])
