@@ -171,10 +171,7 @@ class Movements:
         block = self.open
         if transfer_id := block.ids[-1]:
             del self.rows[transfer_id]
-        block.ids.pop()
         if block.flags[-1] & PENDING:
             block.pending_rows.pop()
-        block.references.pop()
-        block.target_ids.pop()
-        for column in block.columns():
+        for column in block.all:
             column.pop()

@@ -22,43 +22,14 @@ from typing import Protocol
 from msgspec import Struct
 
 from raftpay.ledger.records import Direction
+from raftpay.ledger.row import Cells
+from raftpay.ledger.row import Movement as Movement
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import TIME_MAX
 
 # The four balances of an account in their fixed order: debits pending and posted, credits pending and posted.
 Balances = tuple[int, int, int, int]
 BalanceColumns = tuple["array[int]", "array[int]", "array[int]", "array[int]"]
-
-
-class Movement(Struct, frozen=True, array_like=True, gc=False):
-    """One row of the books: a transfer, or the expiry of a pending one. Never changes.
-
-    row: its number.
-    id: "" for an expiry.
-    debit, credit: account rows.
-    amount: minor units; for a void or an expiry, what was released.
-    timestamp: nanoseconds. Ascends from row to row, except for some imports (see Movements.is_overtaken).
-    flags: as sent (bits of TransferFlag), or only EXPIRY.
-    link: for a PENDING row its slot, the number under which Pendings knows it; for a row with a target the target's
-        row; otherwise NO_LINK.
-    target_id, target_amount: id and amount of the transfer that was posted, voided, reversed or has expired; "" and 0
-        if there is none. A post, void or expiry takes the target's amount off the pending balances.
-    timeout_s: for a PENDING row, 0 means never; 0 for all others.
-    """
-
-    row: int
-    id: str
-    debit: int
-    credit: int
-    amount: int
-    timestamp: int
-    code: int
-    flags: int
-    reference: str
-    link: int
-    target_id: str
-    target_amount: int
-    timeout_s: int
 
 
 class FailedId(Struct, frozen=True, gc=False):
@@ -173,10 +144,11 @@ class SegmentAccounts(Struct, frozen=True):
 
 
 class SegmentRows(Struct, frozen=True):
-    """The content of a segment. Each column has last - first cells, with the same meaning as in a Movement.
+    """The content of a segment.
 
     number: how many segments come before it.
     time: the ledger's at the cut after the segment. Every later row has a later command time.
+    cells: the rows [first, last).
     failed: the ids that failed, in order. first_failed: how many failed before them.
     accounts: those opened in this segment, whether or not its rows touch them.
     opening, closing: the balances of all accounts before the first and after the last row, column[account row]. An
@@ -189,18 +161,7 @@ class SegmentRows(Struct, frozen=True):
     first: int
     last: int
     time: int
-    ids: list[str]
-    debits: "array[int]"
-    credits: "array[int]"
-    amounts: "array[int]"
-    timestamps: "array[int]"
-    codes: "array[int]"
-    flags: "array[int]"
-    references: list[str]
-    links: "array[int]"
-    target_ids: list[str]
-    target_amounts: "array[int]"
-    timeouts: "array[int]"
+    cells: Cells
     first_failed: int
     failed: list[str]
     accounts: SegmentAccounts

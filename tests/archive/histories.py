@@ -12,6 +12,7 @@ from uuid import UUID
 
 from raftpay.archive.parquet import ColumnStore
 from raftpay.archive.plain_store import PlainStore
+from raftpay.ledger.row import Cells
 from raftpay.ledger.sealed import BalanceColumns, SegmentAccounts, SegmentRows
 from raftpay.ledger.transfers import EXPIRY, NO_LINK, PENDING, POST, REVERSAL, VOID, balance_change
 from raftpay.ledger.types import AMOUNT_MAX
@@ -61,7 +62,7 @@ class HistoryMaker:
         self._has_uuids = dice.random() < self._uuids
         opening = self._copied_balances()
         opened = self._open_accounts(max(accounts, 3 if not books.account_ids else 0))
-        made = _Made(first=len(books.ids))
+        made, first = Cells(), len(books.ids)
         for _ in range(rows):
             self._add_row(made, is_overtaken=is_overtaken)
         first_failed = books.failed
@@ -69,21 +70,10 @@ class HistoryMaker:
         self._made += 1
         return SegmentRows(
             number=self._made - 1,
-            first=made.first,
+            first=first,
             last=len(books.ids),
             time=books.time,
-            ids=books.ids[made.first :],
-            debits=made.debits,
-            credits=made.credits,
-            amounts=made.amounts,
-            timestamps=made.timestamps,
-            codes=made.codes,
-            flags=made.flags,
-            references=made.references,
-            links=made.links,
-            target_ids=made.target_ids,
-            target_amounts=made.target_amounts,
-            timeouts=made.timeouts,
+            cells=made,
             first_failed=first_failed,
             failed=[self._new_id(f"failed{first_failed + number}") for number in range(failed)],
             accounts=opened,
@@ -117,7 +107,7 @@ class HistoryMaker:
             array("q", [dice.choice((0, 100, AMOUNT_MAX)) for _ in range(count)]),
         )
 
-    def _add_row(self, made: "_Made", *, is_overtaken: bool) -> None:
+    def _add_row(self, made: Cells, *, is_overtaken: bool) -> None:
         books, dice = self.books, self.dice
         row, amount = len(books.ids), dice.randint(0, self._amount_max)
         flags, target = dice.choice((0, 0, 0, PENDING, PENDING, POST, VOID, EXPIRY, REVERSAL)), NO_LINK
@@ -141,6 +131,7 @@ class HistoryMaker:
         made.target_amounts.append(books.amounts[target] if target >= 0 else 0)
         made.links.append(books.pendings - 1 if flags & PENDING else target)
         books.ids.append(id_)
+        made.ids.append(id_)
         books.sides.append((debit, credit))
         books.amounts.append(amount)
         made.debits.append(debit)
@@ -151,6 +142,7 @@ class HistoryMaker:
         made.flags.append(flags)
         made.references.append("" if flags & EXPIRY else dice.choice(REFERENCES))
         made.timeouts.append(dice.choice(TIMEOUTS) if flags & PENDING else 0)
+        made.pad()
         reserved = made.target_amounts[-1] if flags & (POST | VOID | EXPIRY) else 0
         pending, posted = balance_change(flags, amount, reserved)
         debits_pending, debits_posted, credits_pending, credits_posted = books.balances
@@ -176,22 +168,6 @@ class HistoryMaker:
             # The first one is all zeros, which stand for no id where it is an expiry.
             return str(UUID(bytes=bytes(16) if name == "t0" else sha256(name.encode()).digest()[:16]))
         return self.dice.choice((name, name, f"{name}-{'x' * (63 - len(name))}"))
-
-
-@dataclass(slots=True)
-class _Made:
-    first: int
-    debits: "array[int]" = field(default_factory=lambda: array("i"))
-    credits: "array[int]" = field(default_factory=lambda: array("i"))
-    amounts: "array[int]" = field(default_factory=lambda: array("q"))
-    timestamps: "array[int]" = field(default_factory=lambda: array("q"))
-    codes: "array[int]" = field(default_factory=lambda: array("H"))
-    flags: "array[int]" = field(default_factory=lambda: array("H"))
-    links: "array[int]" = field(default_factory=lambda: array("q"))
-    target_amounts: "array[int]" = field(default_factory=lambda: array("q"))
-    timeouts: "array[int]" = field(default_factory=lambda: array("q"))
-    references: list[str] = field(default_factory=list)
-    target_ids: list[str] = field(default_factory=list)
 
 
 def run(steps: Steps) -> None:

@@ -12,7 +12,7 @@ from raftpay.archive.ids import IdIndex, Key, Run, merged, order_of, run_of
 from raftpay.archive.pages import CONTENT_BYTES, PAGE_BYTES, Paged, PageDamagedError, PagedFile
 from raftpay.archive.runs import covering, encode_run, read_run, run_name
 from raftpay.errors import CorruptionError
-from raftpay.ledger.transfers import joined_texts
+from raftpay.ledger.row import joined_texts
 from raftpay.storage.sim_disk import SimDisk
 
 STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])

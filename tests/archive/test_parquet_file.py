@@ -10,7 +10,7 @@ import pytest
 
 from raftpay.archive.columns import TRANSFERS, Columns, Numbers
 from raftpay.archive.parquet_file import ROW_GROUP_ROWS, parquet_file
-from raftpay.ledger.transfers import joined_texts
+from raftpay.ledger.row import joined_texts
 
 ROWS = 2 * ROW_GROUP_ROWS + 77
 REFERENCES = ("", "", "rent", "Grüße\n\0", "🪙" * 140)

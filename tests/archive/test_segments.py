@@ -1,7 +1,8 @@
 """Segments on the disk: whole or absent whenever power fails, equal on all nodes, not believed when a bit is wrong."""
 
-from array import array
+from collections.abc import Callable
 from random import Random
+from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -15,6 +16,7 @@ from raftpay.archive.history import SealedFiles
 from raftpay.archive.parquet import Rows, Store
 from raftpay.archive.scrub import check_derived
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.ledger.row import Cells
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.ledger.slices import at_once
 from raftpay.storage.files import read_whole
@@ -79,14 +81,22 @@ def test_nodes_agree_on_the_digest_whatever_their_files_are() -> None:
     assert all(read_whole(one, f"index/{name}") != read_whole(other, f"index/{name}") for name in runs)
 
 
+def with_last(rows: SegmentRows, name: str, change: Callable[[Any], Any]) -> dict[str, Cells]:
+    """The rows with one cell of the last one changed."""
+    count = rows.last - rows.first
+    cells, last = rows.cells.only([1] * (count - 1) + [0]), rows.cells.at(count - 1, 0)
+    cells.append(structs.replace(last, **{name: change(getattr(last, name))}))
+    return {"cells": cells}
+
+
 @pytest.mark.parametrize(
     "change",
     [
         lambda rows: {"time": rows.time + 1},
-        lambda rows: {"ids": [*rows.ids[:-1], rows.ids[-1] + "x"]},
-        lambda rows: {"references": [*rows.references[:-1], rows.references[-1] + "x"]},
-        lambda rows: {"codes": array("H", [*rows.codes[:-1], rows.codes[-1] ^ 1])},
-        lambda rows: {"timestamps": array("q", [*rows.timestamps[:-1], rows.timestamps[-1] + 1])},
+        lambda rows: with_last(rows, "id", lambda id_: id_ + "x"),
+        lambda rows: with_last(rows, "reference", lambda reference: reference + "x"),
+        lambda rows: with_last(rows, "code", lambda code: code ^ 1),
+        lambda rows: with_last(rows, "timestamp", lambda timestamp: timestamp + 1),
         lambda rows: {"failed": [*rows.failed, "more"]},
         lambda rows: {"accounts": structs.replace(rows.accounts, ids=[*rows.accounts.ids[:-1], "other"])},
     ],
@@ -189,7 +199,7 @@ def test_power_may_fail_at_every_operation_of_sealing(seed: int) -> None:
         run(again.seal(rows[1]))
         assert again.segments == 2
         files = SealedFiles(again)
-        wanted = [id_ for segment in rows for id_ in segment.ids + segment.failed if id_]
+        wanted = [id_ for segment in rows for id_ in segment.cells.ids[:] + segment.failed if id_]
         assert at_once(files.find(wanted)).keys() == set(wanted)
         assert not [name for folder in ("archive", "index") for name in disk.list(folder) if name.endswith(".tmp")]
 
@@ -221,7 +231,7 @@ def test_derived_files_that_are_lost_are_made_again() -> None:
     archive = opened(disk)
 
     assert archive.segments == 3
-    wanted = [id_ for segment in rows for id_ in segment.ids + segment.failed if id_]
+    wanted = [id_ for segment in rows for id_ in segment.cells.ids[:] + segment.failed if id_]
     assert at_once(SealedFiles(archive).find(wanted)).keys() == set(wanted)
     assert [name for name in disk.list("index") if name.endswith(".lookup")]
 
@@ -238,7 +248,9 @@ def test_fetched_segments_count_once_they_are_taken_in() -> None:
 
     assert archive.segments == 3
     assert [file.name for file in archive.files] == [file.name for file in whole.files]
-    assert at_once(SealedFiles(archive).find(rows[2].ids)).keys() == {id_ for id_ in rows[2].ids if id_}
+    assert at_once(SealedFiles(archive).find(rows[2].cells.ids[:])).keys() == {
+        id_ for id_ in rows[2].cells.ids[:] if id_
+    }
 
 
 def test_a_fetched_file_that_is_corrupt_before_it_counts_is_missing_again() -> None:
@@ -315,7 +327,7 @@ def test_a_flipped_bit_of_a_derived_file_costs_time_and_no_answer(place: float, 
 
     archive = opened(disk)
 
-    wanted = [id_ for id_ in rows[0].ids + rows[0].failed if id_]
+    wanted = [id_ for id_ in rows[0].cells.ids[:] + rows[0].failed if id_]
     assert at_once(SealedFiles(archive).find(wanted)).keys() == set(wanted)
 
 

@@ -21,22 +21,7 @@ Row = TypeVar("Row")
 
 
 def movements(segment: SegmentRows) -> Iterator[Movement]:
-    for i in range(segment.last - segment.first):
-        yield Movement(
-            row=segment.first + i,
-            id=segment.ids[i],
-            debit=segment.debits[i],
-            credit=segment.credits[i],
-            amount=segment.amounts[i],
-            timestamp=segment.timestamps[i],
-            code=segment.codes[i],
-            flags=segment.flags[i],
-            reference=segment.references[i],
-            link=segment.links[i],
-            target_id=segment.target_ids[i],
-            target_amount=segment.target_amounts[i],
-            timeout_s=segment.timeouts[i],
-        )
+    return (segment.cells.at(offset, row) for offset, row in enumerate(range(segment.first, segment.last)))
 
 
 class SealedInMemory:
@@ -76,7 +61,7 @@ class SealedInMemory:
         for transfer_id in segment.failed:
             self.by_id[transfer_id] = FailedId(self.first + len(self.failed))
             self.failed.append(transfer_id)
-        self.segments_of.update(dict.fromkeys((*segment.ids, *segment.failed), segment.number))
+        self.segments_of.update(dict.fromkeys((*segment.cells.ids, *segment.failed), segment.number))
         self.account_currencies[segment.accounts.first :] = segment.accounts.currencies
         assert_balances(segment.closing, self.balances)
         self.segments += 1

@@ -24,7 +24,7 @@ def contents(books: Books) -> dict[str, Any]:
     }
     cells: dict[str, Any] = {"failed_ids": list(books.failed_ids), "volume": books.volume}
     for name, table in tables.items():
-        for column in table.__slots__:
+        for column in (slot for kind in type(table).__mro__[:-1] for slot in kind.__slots__):
             if column not in WITHOUT_MEANING and column not in ELSEWHERE:
                 cells[f"{name}.{column}"] = plain(getattr(table, column))
     return cells

@@ -15,7 +15,7 @@ from raftpay.archive.parquet_file import packed_deltas
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.ledger.id_rows import id_rows
 from raftpay.ledger.logged import count_plain, read_command
-from raftpay.ledger.transfers import joined_texts
+from raftpay.ledger.row import joined_texts
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.ledger.both_ways import compare
 

@@ -1,0 +1,198 @@
+"""The row of a transfer, declared once: each field of `Movement` names its column. Blocks, snapshots, digests,
+segments, Parquet files, lookup files and the SQL view all follow from that table. No rule lives here.
+
+1. A new column goes at the end, with a default of 0 or "" and with `since`, the command version that can first fill it.
+   The order, names and types of existing columns never change: stored bytes and digests depend on them.
+2. The *version* of some rows is the highest `since` among the columns in which they have a value. Rows are hashed and
+   stored with the columns of their version, and readers fill in the others. So a new column changes no byte and no
+   digest until a command uses it, and nodes of two releases agree during an upgrade.
+"""
+
+from array import array
+from collections.abc import Callable, Iterable, Sequence
+from itertools import compress
+from operator import attrgetter
+from typing import Annotated, Any, ClassVar, Final, get_args
+
+from msgspec import Struct, structs
+
+from raftpay import native
+
+# The types of columns. Those of numbers are typecodes of `array`.
+TEXT: Final = ""
+ACCOUNT: Final = "i"
+UINT16: Final = "H"
+INT64: Final = "q"
+
+FIRST_VERSION: Final = 1
+
+
+class Column(Struct, frozen=True):
+    """plural: its name in Cells and in lookup files. name: that of its field, also in Parquet files and in SQL.
+
+    is_digested: whether the digest of the state covers it. is_sealed: whether segments store and hash it. Either may be
+        False only for what follows from other rows.
+    """
+
+    plural: str
+    type: str
+    since: int = FIRST_VERSION
+    is_digested: bool = True
+    is_sealed: bool = True
+    name: str = ""
+
+    @property
+    def default(self) -> int | str:
+        """Its value in rows of older versions."""
+        return "" if self.type == TEXT else 0
+
+
+class Movement(Struct, frozen=True, array_like=True, gc=False):
+    """One row of the ledger: a transfer, or the expiry of a pending one. Never changes.
+
+    row: its number.
+    id: "" for an expiry.
+    debit, credit: account rows.
+    amount: minor units; for a void or an expiry, what was released.
+    timestamp: nanoseconds. Ascends from row to row, except for some imports (see Movements.is_overtaken).
+    flags: as sent (bits of TransferFlag), or only EXPIRY.
+    link: for a PENDING row its slot, the number under which Pendings knows it; for a row with a target the target's
+        row; otherwise NO_LINK.
+    target_id, target_amount: id and amount of the transfer that was posted, voided, reversed or has expired; "" and 0
+        if there is none. A post, void or expiry takes the target's amount off the pending balances.
+    timeout_s: for a PENDING row, 0 means never; 0 for all others.
+    """
+
+    row: int
+    id: Annotated[str, Column("ids", TEXT)]
+    debit: Annotated[int, Column("debits", ACCOUNT)]
+    credit: Annotated[int, Column("credits", ACCOUNT)]
+    amount: Annotated[int, Column("amounts", INT64)]
+    timestamp: Annotated[int, Column("timestamps", INT64)]
+    code: Annotated[int, Column("codes", UINT16)]
+    flags: Annotated[int, Column("flags", UINT16)]
+    reference: Annotated[str, Column("references", TEXT)]
+    link: Annotated[int, Column("links", INT64)]
+    target_id: Annotated[str, Column("target_ids", TEXT, is_digested=False, is_sealed=False)]
+    target_amount: Annotated[int, Column("target_amounts", INT64, is_digested=False)]
+    timeout_s: Annotated[int, Column("timeouts", INT64)]
+
+
+COLUMNS: Final[tuple[Column, ...]] = tuple(
+    structs.replace(get_args(field.type)[1], name=field.name) for field in structs.fields(Movement)[1:]
+)
+LATER_COLUMNS: Final = tuple(column for column in COLUMNS if column.since > FIRST_VERSION)
+VERSIONS: Final = sorted({column.since for column in COLUMNS})
+assert [column.since for column in COLUMNS] == sorted(column.since for column in COLUMNS), "new columns go at the end"
+_all_of: Final = attrgetter(*(column.plural for column in COLUMNS))
+
+
+def columns_of(version: int) -> list[Column]:
+    """The columns that rows of this version are stored with: the first ones of the table."""
+    return [column for column in COLUMNS if column.since <= version]
+
+
+def new_texts() -> list[str]:
+    """An empty column of texts."""
+    return native.Texts() if native.IS_COMPILED else []
+
+
+def joined_texts(parts: Iterable[Sequence[str]]) -> list[str]:
+    """One column of several."""
+    whole = new_texts()
+    for part in parts:
+        whole.extend(part)
+    return whole
+
+
+class Cells:
+    """Some rows as a struct of arrays, one attribute for each column. All have the same length."""
+
+    __slots__ = tuple(column.plural for column in COLUMNS)
+
+    # For the type checker. Only columns that other code reads by name need a line.
+    ids: list[str]
+    references: list[str]
+    target_ids: list[str]
+    debits: "array[int]"
+    credits: "array[int]"
+    amounts: "array[int]"
+    timestamps: "array[int]"
+    codes: "array[int]"
+    flags: "array[int]"
+    links: "array[int]"
+    target_amounts: "array[int]"
+    timeouts: "array[int]"
+
+    def __init__(self, columns: Iterable[Sequence[int] | Sequence[str]] | None = None) -> None:
+        """columns: one for each of the table, which it takes over; None for no rows."""
+        if columns is None:
+            columns = (new_texts() if column.type == TEXT else array(column.type) for column in COLUMNS)
+        for column, cells in zip(COLUMNS, columns, strict=True):
+            setattr(self, column.plural, cells)
+
+    @property
+    def all(self) -> tuple[Any, ...]:  # Any: texts or numbers, as the table says
+        """The columns, in the order of the table."""
+        return _all_of(self)
+
+    def texts(self, version: int = VERSIONS[-1]) -> list[list[str]]:
+        """The columns of texts that this version has."""
+        return [cells for column, cells in zip(columns_of(version), self.all, strict=False) if column.type == TEXT]
+
+    def columns(self, version: int = VERSIONS[-1]) -> list["array[int]"]:
+        """The columns of numbers that this version has."""
+        return [cells for column, cells in zip(columns_of(version), self.all, strict=False) if column.type != TEXT]
+
+    @property
+    def version(self) -> int:
+        """See rule 2. Depends on the values alone, so it is the same on every node."""
+        used = (column.since for column in reversed(LATER_COLUMNS) if _has_values(getattr(self, column.plural)))
+        return next(used, FIRST_VERSION)
+
+    # at(offset, row): the Movement at an offset, with this row number. Generated like the methods of a dataclass,
+    # because a loop over the columns takes twice as long, and every lookup pays for it.
+    at: ClassVar[Callable[["Cells", int, int], Movement]] = eval(  # noqa: S307  (only names from the table)
+        f"lambda self, offset, row: Movement(row, {', '.join(f'self.{column.plural}[offset]' for column in COLUMNS)})"
+    )
+
+    def append(self, movement: Movement) -> None:
+        """Adds a cell to each column. Ignores movement.row."""
+        for cells, value in zip(self.all, structs.astuple(movement)[1:], strict=True):
+            cells.append(value)
+
+    def pad(self) -> None:
+        """Completes rows that were added without the columns of later versions."""
+        for column in LATER_COLUMNS:
+            cells = getattr(self, column.plural)
+            cells.extend([column.default] * (len(self.ids) - len(cells)))
+
+    def only(self, selected: Sequence[int]) -> "Cells":
+        """A copy of the rows whose entry in `selected` is 1."""
+        kept = Cells()
+        for source, cells in zip(self.all, kept.all, strict=True):
+            cells.extend(compress(source, selected))
+        return kept
+
+
+def joined(parts: Sequence[Cells]) -> Cells:
+    """A copy of the rows of all parts, of which there is at least one."""
+    return Cells(
+        joined_texts(cells) if column.type == TEXT else _joined_numbers(cells)
+        for column, cells in zip(COLUMNS, zip(*(part.all for part in parts), strict=True), strict=True)
+    )
+
+
+def _joined_numbers(parts: Sequence["array[int]"]) -> "array[int]":
+    # Allocated at once: a growing array is copied again and again.
+    column, end = array(parts[0].typecode, [0]) * sum(map(len, parts)), 0
+    for part in parts:
+        column[end : end + len(part)] = part
+        end += len(part)
+    return column
+
+
+def _has_values(cells: "array[int] | list[str]") -> bool:
+    if isinstance(cells, array):
+        return cells.tobytes() != bytes(cells.itemsize * len(cells))
+    return bool(cells.utf8()) if native.IS_COMPILED and isinstance(cells, native.Texts) else any(cells)
