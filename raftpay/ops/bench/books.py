@@ -3,16 +3,26 @@
 A ledger forgets nothing, so they stay in it, with every transfer between them. The next bench uses them again.
 """
 
+from collections.abc import Sequence
 from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.errors import Rejected
-from raftpay.ledger import Account, AccountRecord, AccountsQuery, Transfer
+from raftpay.ledger import Account, AccountFlag, AccountRecord, AccountsQuery, Transfer
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
 PREFIX: Final = "raftpay:bench:"
 # ISO 4217 reserves it for tests: in a trial balance it is a line of its own.
 CURRENCY: Final = "XTS"
+# The hot accounts of shapes.py, and one that can never pay.
+PLATFORM: Final = f"{PREFIX}platform"
+FEES: Final = f"{PREFIX}fees"
+MERCHANTS: Final = tuple(f"{PREFIX}merchant:{number}" for number in range(8))
+EMPTY: Final = f"{PREFIX}empty"
+SHAPE_ACCOUNTS: Final = (
+    *(Account(id_, CURRENCY) for id_ in (PLATFORM, FEES, *MERCHANTS)),
+    Account(EMPTY, CURRENCY, flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
+)
 
 
 def account_id(number: int) -> str:
@@ -21,8 +31,13 @@ def account_id(number: int) -> str:
 
 async def open_accounts(client: AsyncClient, count: int) -> None:
     """Open those that are missing. Raises Rejected if the ledger refuses."""
+    await open_missing(client, [Account(account_id(number), CURRENCY) for number in range(count)])
+
+
+async def open_missing(client: AsyncClient, accounts: Sequence[Account]) -> None:
+    """The same for these accounts."""
     known = {account.id for account in await _accounts(client) if account.currency == CURRENCY}
-    missing = [Account(account_id(number), CURRENCY) for number in range(count) if account_id(number) not in known]
+    missing = [account for account in accounts if account.id not in known]
     if not missing:
         return
     try:

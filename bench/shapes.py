@@ -1,0 +1,267 @@
+"""`python -m bench.shapes [PART ...]`: how fast each kind of payment is, as ratios of loads measured in turns.
+
+batches: each shape against ordinary transfers, in batches of 8,190, one at a time. `ordinary` has random UUIDs and
+references, like the shapes; `headline` is the load `bulk`, with short ascending ids and no references.
+tasks: 64 tasks on one client with a chain of three each, against the same with single transfers.
+holds: cards on a cluster with a million open holds, against one with as many ordinary transfers.
+release: this source against the one given with --against, each with its own client and nodes.
+
+Rates count every answered transfer, and every result is checked. Processor times include what the nodes do after a
+turn, such as sealing; on a busy machine, trust only those. It takes about three minutes on two quiet cores.
+"""
+
+import argparse
+import itertools
+import os
+import pickle
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, Any, Final
+
+import msgspec
+
+from bench.cluster import ACCOUNTS
+from raftpay.ledger import BATCH_EVENTS_MAX, Account
+from raftpay.ops.bench import shapes
+from raftpay.ops.bench.books import CURRENCY, SHAPE_ACCOUNTS, account_id
+from raftpay.ops.bench.loads import PAYERS, Transfers
+from raftpay.ops.bench.shapes import Batch, Orders, Shape
+
+HERE: Final = Path(__file__).resolve().parents[1]
+PARTS: Final = ("release", "batches", "tasks", "holds")
+# Calls in a turn: each takes a second or two.
+BATCH_CALLS: Final = 40
+TASK_CALLS: Final = 30_000
+SINGLE_CALLS: Final = 1_500
+OPEN_HOLDS: Final = 1_000_000
+SHAPES: Final[dict[str, Shape]] = {
+    "one hold in 100": {shapes.LEFT_OPEN: 1},
+    # Half of these are the payments that are sent again.
+    "one retry in 100": {shapes.RETRIED: 2},
+    "cards": shapes.CARDS,
+    "marketplace": shapes.MARKETPLACE,
+    "mixed": shapes.MIXED,
+}
+
+
+@dataclass
+class Sender:
+    """The pipes of a process of sender.py."""
+
+    requests: IO[bytes]
+    replies: IO[bytes]
+
+    def ask(self, request: object) -> Any:  # Any: see sender.main
+        try:
+            pickle.dump(request, self.requests)
+            self.requests.flush()
+            return pickle.load(self.replies)
+        except (EOFError, BrokenPipeError):
+            raise SystemExit("the sending process has failed: see its error above") from None
+
+
+@contextmanager
+def new_cluster(source: Path) -> Iterator[Sender]:
+    """Three nodes and a client, all from that source."""
+    environment = {**os.environ, "PYTHONPATH": f"{source}{os.pathsep}{source / 'cli'}", "PYTHONSAFEPATH": "1"}
+    accounts = [*(Account(account_id(number), CURRENCY) for number in range(ACCOUNTS)), *SHAPE_ACCOUNTS]
+    with tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=Path.cwd()) as folder:
+        command = [sys.executable, str(HERE / "bench" / "sender.py"), folder]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as process:
+            assert process.stdin is not None
+            assert process.stdout is not None
+            sender = Sender(process.stdin, process.stdout)
+            found, is_compiled = sender.ask(msgspec.msgpack.encode(accounts))
+            try:
+                assert found == source, f"raftpay was imported from {found}, not from {source}"
+                if not is_compiled:
+                    print(f"{source} runs WITHOUT its compiled modules: run hatch_build.py there")
+                yield sender
+            finally:
+                with suppress(BrokenPipeError):
+                    process.stdin.write(pickle.dumps(None))
+
+
+@dataclass
+class Load:
+    """Calls for one cluster, and what they have taken so far.
+
+    calls: timed ones in a turn. untimed: so many go before them. rest_s: how long the cluster has work after a turn.
+    rates: of each turn. timed, seconds: of all turns together. sent, nodes_s, client_s: with the untimed calls.
+    """
+
+    name: str
+    sender: Sender
+    source: Iterator[Batch]
+    calls: int
+    tasks: int = 1
+    untimed: int = 1
+    rest_s: float = 0.0
+    rates: list[float] = field(default_factory=list)
+    timed: int = 0
+    seconds: float = 0.0
+    sent: int = 0
+    nodes_s: float = 0.0
+    client_s: float = 0.0
+
+    def turn(self) -> int:
+        """Returns how many holds are open after it."""
+        made = list(itertools.islice(self.source, self.untimed + self.calls))
+        encoded = msgspec.msgpack.encode([batch.transfers for batch in made])
+        seconds, nodes_s, client_s, numbers, holds = self.sender.ask((encoded, self.tasks, self.untimed, self.rest_s))
+        start = 0
+        for batch in made:
+            for found, due in batch.wrong(numbers[start : start + len(batch.expected)]):
+                raise SystemExit(f"{self.name}: the ledger answered {found.wire_name}, expected {due.wire_name}")
+            start += len(batch.expected)
+        timed = sum(len(batch.transfers) for batch in made[self.untimed :])
+        self.rates.append(timed / seconds)
+        self.timed += timed
+        self.seconds += seconds
+        self.sent += start
+        self.nodes_s += nodes_s
+        self.client_s += client_s
+        return int(holds)
+
+    @property
+    def rate(self) -> float:
+        return self.timed / self.seconds
+
+    @property
+    def processor_s(self) -> float:
+        """For each transfer, of the client and all nodes."""
+        return (self.nodes_s + self.client_s) / self.sent
+
+
+def headline(size: int) -> Iterator[Batch]:
+    made = Transfers(ACCOUNTS)
+    while True:
+        yield Batch(made.take(size), bytes(size))
+
+
+def small_calls(case: shapes.Case, orders: Orders) -> Iterator[Batch]:
+    """One case in each."""
+    while True:
+        made = case.make(orders, 1000)
+        for start in range(0, len(made), case.size):
+            yield Batch(made[start : start + case.size], bytes(case.results))
+
+
+class Comparison:
+    """rounds: how many turns each load gets. scale: of the length of a turn, and of the number of open holds."""
+
+    def __init__(self, rounds: int, scale: float) -> None:
+        self._rounds, self._scale, self._orders = rounds, scale, Orders(ACCOUNTS)
+        self.ratios: list[str] = []
+
+    def release(self, other: Path) -> None:
+        with new_cluster(HERE) as new, new_cluster(other) as old:
+            ours, theirs = (
+                [
+                    Load(f"headline{mark}", sender, headline(BATCH_EVENTS_MAX), self._scaled(BATCH_CALLS)),
+                    self._batches(f"ordinary{mark}", sender, {}),
+                    Load(f"single payments{mark}", sender, headline(1), self._scaled(SINGLE_CALLS), untimed=50),
+                ]
+                for sender, mark in ((new, ""), (old, f" of {other.name}"))
+            )
+            self._measure([load for pair in zip(ours, theirs, strict=True) for load in pair])
+        for load, base, aim in zip(ours, theirs, (0.9, 0.9, 1.0), strict=True):
+            self._compare(load, base, aim)
+
+    def batches(self) -> None:
+        with new_cluster(HERE) as sender:
+            plain = Load("headline", sender, headline(BATCH_EVENTS_MAX), self._scaled(BATCH_CALLS))
+            ordinary = self._batches("ordinary", sender, {})
+            loads = [self._batches(name, sender, shape) for name, shape in SHAPES.items()]
+            self._measure([plain, ordinary, *loads])
+        for load in loads:
+            self._compare(load, ordinary, 0.6)
+        for load in (ordinary, *loads):
+            self._compare(load, plain, None)
+
+    def tasks(self) -> None:
+        with new_cluster(HERE) as sender:
+            singles, chains = (
+                Load(name, sender, small_calls(case, self._orders), self._scaled(TASK_CALLS), PAYERS, untimed=PAYERS)
+                for name, case in (
+                    (f"{PAYERS} tasks, single", shapes.PAYMENT),
+                    (f"{PAYERS} tasks, chains", shapes.SALE),
+                )
+            )
+            self._measure([singles, chains])
+        self._compare(chains, singles, 1.0)
+
+    def holds(self) -> None:
+        calls = self._scaled(OPEN_HOLDS // BATCH_EVENTS_MAX)
+        with new_cluster(HERE) as without, new_cluster(HERE) as holding:
+            for sender, shape in ((without, {}), (holding, {shapes.LEFT_OPEN: 100})):
+                count = Load("filling", sender, shapes.batches(shape, BATCH_EVENTS_MAX, self._orders), calls).turn()
+            assert count == (calls + 1) * BATCH_EVENTS_MAX
+            base = self._batches("cards", without, shapes.CARDS)
+            load = self._batches(f"cards, {count:,} open holds", holding, shapes.CARDS)
+            self._measure([base, load])
+        self._compare(load, base, 0.7)
+
+    def _scaled(self, calls: int) -> int:
+        return max(1, round(calls * self._scale))
+
+    def _batches(self, name: str, sender: Sender, shape: Shape) -> Load:
+        load = Load(name, sender, shapes.batches(shape, BATCH_EVENTS_MAX, self._orders), self._scaled(BATCH_CALLS))
+        if shapes.EXPIRED in shape:
+            # Holds expire during the timed calls, and not during those of the next load.
+            load.untimed, load.rest_s = load.calls, shapes.EXPIRY_S
+        return load
+
+    def _measure(self, loads: Sequence[Load]) -> None:
+        """Back and forth, so that a growing ledger and a drifting machine treat all loads alike."""
+        for number in range(self._rounds):
+            for load in loads[:: -1 if number % 2 else 1]:
+                load.turn()
+        for load in loads:
+            nodes_us, client_us = load.nodes_s / load.sent * 1e6, load.client_s / load.sent * 1e6
+            print(f"{load.name:<50}{load.rate:>12,.0f}{nodes_us:>16.2f}{client_us:>16.2f}", flush=True)
+        print()
+
+    def _compare(self, load: Load, base: Load, aim: float | None) -> None:
+        ratio, turns = load.rate / base.rate, [one / other for one, other in zip(load.rates, base.rates, strict=True)]
+        verdict = "" if aim is None else f"{aim:>6.1f}{'' if ratio >= aim else '  short'}"
+        self.ratios.append(
+            f"{f'{load.name} / {base.name}':<50}{ratio:>12.2f}{f'{min(turns):.2f}-{max(turns):.2f}':>16}"
+            f"{base.processor_s / load.processor_s:>16.2f}{verdict}"
+        )
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m bench.shapes", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"some of {', '.join(PARTS)} (all)")
+    parser.add_argument("--against", type=Path, metavar="PATH", help="the source of another release, compiled")
+    parser.add_argument("--rounds", type=int, default=4, help="turns of each load (4)")
+    parser.add_argument("--scale", type=float, default=1.0, help="shorten turns and open holds: 0.1 is a tenth (1)")
+    arguments = parser.parse_args()
+    parts = arguments.parts or [part for part in PARTS if part != "release" or arguments.against]
+    if unknown := sorted(set(parts) - set(PARTS)):
+        parser.error(f"unknown part {', '.join(unknown)}: expected some of {', '.join(PARTS)}")
+    if "release" in parts and not (arguments.against and (arguments.against / "raftpay").is_dir()):
+        parser.error("--against: expected the folder of another release's source, with raftpay/ in it")
+    if arguments.rounds < 1 or arguments.scale <= 0:
+        parser.error("--rounds and --scale must be above 0")
+    comparison = Comparison(arguments.rounds, arguments.scale)
+    print(f"{'':<50}{'transfers/s':>12}{'3 nodes CPU µs':>16}{'client CPU µs':>16}", flush=True)
+    for part in parts:
+        if part == "release":
+            comparison.release(arguments.against.resolve())
+        else:
+            getattr(comparison, part)()
+    print(f"{'':<50}{'ratio':>12}{'of the turns':>16}{'by CPU time':>16}{'aim':>6}", *comparison.ratios, sep="\n")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
