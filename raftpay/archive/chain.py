@@ -13,9 +13,9 @@ import msgspec
 
 from raftpay.archive.columns import TABLES, SegmentColumns
 from raftpay.errors import CorruptionError, FormatVersionError
+from raftpay.ledger.row import FIRST_VERSION, VERSIONS
 from raftpay.storage.state_files import LIST_SUFFIX
 
-FORMAT_VERSION: Final = 1
 FOLDER: Final = "archive"
 DERIVED_FOLDER: Final = "index"
 _NAMED_DIGEST_BYTES: Final = 16
@@ -39,7 +39,7 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True):
     """Describes a segment, wherever its files are. time: the ledger's at its end. spans: of all tables, in
-    their order.
+    their order. version: of its rows (ledger/row.py), and so of the format of its files.
     """
 
     number: int
@@ -47,6 +47,7 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
     previous: bytes
     digest: bytes
     spans: tuple[Span, Span, Span]
+    version: int = FIRST_VERSION
 
     @property
     def rows(self) -> Span:
@@ -73,8 +74,9 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True):
 
 
 def manifest_of(segment: SegmentColumns, previous: bytes) -> Manifest:
-    spans = [Span(columns.first, len(columns)) for columns in (segment.tables[name] for name in _TABLE_NAMES)]
-    return Manifest(segment.number, segment.time, previous, segment.digest(previous), (spans[0], spans[1], spans[2]))
+    rows, accounts, failed = (Span(table.first, len(table)) for table in map(segment.tables.__getitem__, _TABLE_NAMES))
+    digest = segment.digest(previous)
+    return Manifest(segment.number, segment.time, previous, digest, (rows, accounts, failed), segment.version)
 
 
 def lookup_name(manifest: Manifest) -> str:
@@ -114,7 +116,7 @@ def segments_in(names: Iterable[str]) -> dict[int, dict[str, list[str]]]:
 def about(manifest: Manifest) -> dict[str, str]:
     """The description of the segment in the metadata of each of its files."""
     said = {
-        "raftpay_format": str(FORMAT_VERSION),
+        "raftpay_format": str(manifest.version),
         "segment": str(manifest.number),
         "time": str(manifest.time),
         "previous": manifest.previous.hex(),
@@ -130,9 +132,9 @@ def read_about(name: str, said: Mapping[str, str]) -> Manifest:
     version = said.get("raftpay_format")
     if version is None:
         raise CorruptionError(f"{name}: is not a file of a raftpay segment, its metadata does not name one")
-    if version != str(FORMAT_VERSION):
+    if version not in map(str, VERSIONS):
         raise FormatVersionError(
-            f"{name}: format version {version} found, {FORMAT_VERSION} expected. "
+            f"{name}: format version {version} found, {' or '.join(map(str, VERSIONS))} expected. "
             "Run the release that wrote it, or a newer one"
         )
     try:
@@ -143,6 +145,7 @@ def read_about(name: str, said: Mapping[str, str]) -> Manifest:
             bytes.fromhex(said["previous"]),
             bytes.fromhex(said["digest"]),
             (spans[0], spans[1], spans[2]),
+            int(version),
         )
     except (KeyError, ValueError) as error:
         raise CorruptionError(f"{name}: the segment's description in its metadata is invalid: {error!r}") from error

@@ -12,9 +12,10 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from raftpay.archive.columns import TRANSFERS, Ints
+from raftpay.archive.columns import TRANSFERS, Ints, tables_of
 from raftpay.archive.lookup import HEAD_STRIDE, UUID_BYTES, Field, read_header
 from raftpay.archive.pages import PagedFile
+from raftpay.ledger.row import Column
 from raftpay.ledger.transfers import EXPIRY
 from raftpay.storage.disk import DiskFile
 
@@ -33,7 +34,10 @@ class Lookup:
         self.header, self._start = read_header(file)
         self._pages = PagedFile(file)
         self._heads: list[int] | None = None
-        self._fields = dict(zip(TRANSFERS.numbers, self.header.fields, strict=True))
+        stored = zip(tables_of(self.header.manifest.version)[0].numbers, self.header.fields, strict=True)
+        # A column that is newer than the segment has 0 in every row.
+        self._fields = dict.fromkeys(TRANSFERS.numbers, Field(0, 0, 0)) | dict(stored)
+        self._bits = {name: (8 * f.offset, 256**f.width - 1, f.least) for name, f in self._fields.items()}
 
     def __len__(self) -> int:
         return self.header.manifest.rows.count
@@ -56,11 +60,11 @@ class Lookup:
         if len(places) > _FEW:
             columns = self.columns(places, names)
             return list(zip(*(columns[name].tolist() for name in names), strict=True))
-        fields, width = [self._fields[name] for name in names], self.header.row_bytes
+        bits, width = [self._bits[name] for name in names], self.header.row_bytes
         found: list[tuple[int, ...]] = []
         for place in places:
-            row = self._read("rows", place * width, width)
-            found.append(tuple(int.from_bytes(row[f.offset : f.offset + f.width], "little") + f.least for f in fields))
+            row = int.from_bytes(self._read("rows", place * width, width), "little")
+            found.append(tuple([(row >> shift & mask) + least for shift, mask, least in bits]))
         return found
 
     def number(self, name: str, place: int) -> int:
@@ -110,8 +114,11 @@ class Lookup:
                     found.append(f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}")
         return found
 
-    def references(self, places: Sequence[int]) -> list[str]:
-        return self._texts("references", "reference_ends", places)
+    def texts(self, column: Column, places: Sequence[int]) -> list[str]:
+        """The same for any other column of texts."""
+        if column.since > self.header.manifest.version:
+            return [""] * len(places)
+        return self._texts(column.plural, f"{column.name}_ends", places)
 
     def has_reference(self, places: Sequence[int], text: str) -> NDArray[np.bool_]:
         """Whether each row at `places`, ascending or descending, has that reference."""

@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import Final
 
 from raftpay.archive.chain import FOLDER, Manifest, file_name, lookup_of, read_about, segments_in
-from raftpay.archive.columns import TABLES, TRANSFERS, Columns, SegmentColumns, genesis, moves_of
+from raftpay.archive.columns import TRANSFERS, Columns, SegmentColumns, genesis, moves_of, tables_of
 from raftpay.archive.lookup import LookupHeader, read_header
 from raftpay.archive.parquet import Rows, Store
 from raftpay.errors import CorruptionError
@@ -74,7 +74,7 @@ class Shelf:
         instead: file name -> where to read that file instead.
         """
         tables: dict[str, Columns] = {}
-        for table, span in zip(TABLES, manifest.spans, strict=True):
+        for table, span in zip(tables_of(manifest.version), manifest.spans, strict=True):
             if not span.count:
                 tables[table.name] = Columns.empty(table, span.first)
                 continue
@@ -82,7 +82,8 @@ class Shelf:
             data = read_whole(self._disk, instead.get(name, name))
             tables[table.name] = self._store.decode(name, data, Rows(table, span.first, span.count))
         numbers = tables[TRANSFERS.name].numbers
-        segment = SegmentColumns(manifest.number, manifest.time, tables, moves_of(numbers["debit"], numbers["credit"]))
+        moves = moves_of(numbers["debit"], numbers["credit"])
+        segment = SegmentColumns(manifest.number, manifest.time, tables, moves, manifest.version)
         if segment.digest(manifest.previous) != manifest.digest:
             raise CorruptionError(f"{', '.join(manifest.file_names)}: the rows differ from those sealed")
         return segment

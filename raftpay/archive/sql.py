@@ -22,6 +22,7 @@ from raftpay.archive.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFER
 from raftpay.archive.parquet import column_types, quoted, rows_of
 from raftpay.archive.sql_times import in_utc
 from raftpay.errors import CorruptionError, QueryError
+from raftpay.ledger.row import LATER_COLUMNS
 from raftpay.ledger.transfers import EXPIRY, PENDING, POST, REVERSAL, TARGETED, VOID
 
 if TYPE_CHECKING:
@@ -43,6 +44,8 @@ _KIND: Final = (
 )
 # What changed hands: a pending transfer only reserves its amount, a void or an expiry only releases it.
 _MOVED: Final = f"CASE WHEN t.flags & {PENDING | VOID | EXPIRY} != 0 THEN 0 ELSE t.amount END"
+# Segments of older versions lack these columns. They come last, so that `SELECT *` keeps its order.
+_LATER: Final = [column for column in LATER_COLUMNS if column.is_sealed]
 _OWN_BALANCES: Final = tuple(name.removeprefix("debit_") for name in BALANCES[:4])
 
 # The query and statement nodes that a query may contain, and the functions that may stand for a table.
@@ -143,7 +146,7 @@ def _load(connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns]) ->
         connection.execute(f"CREATE TABLE recent_{table.name} ({columns})")
         for segment in recent:
             connection.register("rows_to_load", rows_of(segment.tables[table.name]))
-            connection.execute(f"INSERT INTO recent_{table.name} SELECT * FROM rows_to_load")
+            connection.execute(f"INSERT INTO recent_{table.name} BY NAME SELECT * FROM rows_to_load")
             connection.unregister("rows_to_load")
 
 
@@ -222,7 +225,7 @@ def _views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
         # By name, so that the widest type of a column wins: links once had 32 bits.
         # A folder such as env=prod is not a column.
         options = "union_by_name = true, hive_partitioning = false"
-        sealed = f"SELECT * FROM read_parquet([{', '.join(files)}], {options}) UNION ALL " if files else ""
+        sealed = f"SELECT * FROM read_parquet([{', '.join(files)}], {options}) UNION ALL BY NAME " if files else ""
         yield f"CREATE OR REPLACE VIEW all_{table.name} AS {sealed}SELECT * FROM recent_{table.name}"
     assert (TRANSFERS, ACCOUNTS, FAILED) == TABLES, "what follows names their columns"
     yield (
@@ -230,7 +233,8 @@ def _views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
         "d.id AS debit_account, c.id AS credit_account, "
         f"t.amount, {_MOVED} AS moved, d.currency, t.code, t.reference, t.flags, "
         f"CASE WHEN t.flags & {TARGETED} != 0 THEN t.link END AS target_row, t.target_amount, t.timeout_s, "
-        f"t.timestamp, make_timestamp_ns(t.timestamp) AS time, {', '.join(f't.{name}' for name in BALANCES)} "
+        f"t.timestamp, make_timestamp_ns(t.timestamp) AS time, {', '.join(f't.{name}' for name in BALANCES)}"
+        f"{''.join(f', coalesce(t.{column.name}, {column.default!r}) AS {column.name}' for column in _LATER)} "
         "FROM all_transfers t JOIN all_accounts d ON d.row = t.debit JOIN all_accounts c ON c.row = t.credit"
     )
     yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"

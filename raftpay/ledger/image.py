@@ -11,6 +11,7 @@ Only ledger.py calls this. restoring.py reads images back.
 
 from array import array
 from collections.abc import Iterator, Sequence
+from itertools import chain, compress
 from typing import Final, cast
 
 from msgspec import Raw, Struct, structs
@@ -19,7 +20,7 @@ from raftpay import native
 from raftpay.ledger.books import Books
 from raftpay.ledger.digest import FoldState, packed
 from raftpay.ledger.image_format import (
-    IMAGE_VERSION,
+    ACCESS_VERSION,
     AccessPart,
     AccountsPart,
     BlockHead,
@@ -37,8 +38,9 @@ from raftpay.ledger.image_format import (
     spans,
 )
 from raftpay.ledger.pendings import PENDING_OPEN
-from raftpay.ledger.remains import open_movements
+from raftpay.ledger.remains import Part
 from raftpay.ledger.reversed_amounts import pairs_of
+from raftpay.ledger.row import Movement, columns_of
 from raftpay.ledger.transfers import Block
 from raftpay.ledger.window import Window
 
@@ -88,7 +90,7 @@ class LedgerImage:
         self._first_slot = pendings.first_slot
         left_out = window.count_needless_blocks()
         self._head = Head(
-            version=IMAGE_VERSION if books.access else IMAGE_VERSION - 1,
+            version=max(ACCESS_VERSION if books.access else ACCESS_VERSION - 1, transfers.open.version + 1),
             sizes=structs.astuple(window.sizes),
             time=time,
             volume=str(books.volume),
@@ -129,7 +131,10 @@ class LedgerImage:
         return map(packed_message, self._messages())
 
     def _messages(self) -> Iterator[Struct]:
-        yield self._head
+        # The head already covers the open block, which goes on changing. Reading the others can wait until now.
+        closed = (*self._blocks[:-1], *(part.cells for part in self._remains))
+        row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
+        yield structs.replace(self._head, version=row_version + 1)
         for first, last in spans(self._head.accounts):
             yield self._accounts(first, last)
         for first, last in spans(len(self._opening[0])):
@@ -142,21 +147,26 @@ class LedgerImage:
             yield ReversedPart(pairs)
         for entries in in_parts(self._access):
             yield AccessPart(entries)
-        for movements in in_parts(open_movements(self._remains, self._is_open)):
+        holds = chain.from_iterable(self._open_rows(part, row_version) for part in self._remains)
+        for movements in in_parts(holds):
             yield RemainsPart(movements)
         for block in self._blocks:
-            yield from self._block(block)
+            yield from self._block(block, row_version)
 
-    def _is_open(self, slot: int) -> bool:
-        return self._statuses[slot - self._first_slot] == PENDING_OPEN
+    def _open_rows(self, part: Part, row_version: int) -> Iterator[Movement]:
+        """The part's open transfers. They are plain tuples, which the encoder writes like a Movement."""
+        statuses, first = self._statuses, self._first_slot
+        are_open = [statuses[slot - first] == PENDING_OPEN for slot in part.cells.links]
+        columns = (cells[:] for cells in part.cells.all[: len(columns_of(row_version))])
+        return cast(Iterator[Movement], compress(zip(part.rows, *columns, strict=True), are_open))
 
-    def _block(self, block: Block) -> Iterator[Struct]:
+    def _block(self, block: Block, row_version: int) -> Iterator[Struct]:
         """The part of the block that existed then: the open block goes on growing."""
         yield BlockHead(block.first, block.first_slot, block.first_failed)
         for first, last in spans(min(len(block.ids), self._head.movements - block.first)):
-            ids, references, target_ids = (_texts(column, first, last) for column in block.texts())
             yield MovementsPart(
-                (ids, references, target_ids), [packed(column[first:last]) for column in block.columns()]
+                [_texts(column, first, last) for column in block.texts(row_version)],
+                [packed(column[first:last]) for column in block.columns(row_version)],
             )
         for first, last in spans(min(len(block.failed), self._head.failed - block.first_failed)):
             yield FailedPart(block.failed[first:last])

@@ -14,12 +14,14 @@ import msgspec
 from msgspec import Struct
 
 from raftpay.ledger.digest import FoldState
-from raftpay.ledger.sealed import Movement
+from raftpay.ledger.row import VERSIONS, Movement
 from raftpay.ledger.types import Access
 
 # Version 2 has 32-bit links and starts at row 0. Version 4 has an access list; an image without one is written as
-# version 3, so that older releases can read it.
-IMAGE_VERSION: Final = 4
+# version 3, so that older releases can read it. In the same way, version n + 1 has the columns of command version n
+# (row.py), and is written only if a row needs them.
+ACCESS_VERSION: Final = 4
+IMAGE_VERSION: Final = max(ACCESS_VERSION, VERSIONS[-1] + 1)
 IMAGE_VERSION_MIN: Final = 2
 # Rows per message: a few hundred kilobytes.
 PART_ROWS: Final = 4096
@@ -91,9 +93,9 @@ class BlockHead(Struct, frozen=True, array_like=True, tag=2):
 
 
 class MovementsPart(Struct, frozen=True, array_like=True, tag=3):
-    """Some rows of the block, in the order of Block.texts and Block.columns."""
+    """Some rows of the block, in the order of Cells.texts and Cells.columns."""
 
-    texts: tuple[list[str], list[str], list[str]]
+    texts: list[list[str]]
     columns: list[bytes]
 
 
@@ -108,7 +110,7 @@ class StatusesPart(Struct, frozen=True, array_like=True, tag=5):
 
 
 class RemainsPart(Struct, frozen=True, array_like=True, tag=6):
-    """Some of the open pending transfers of dropped blocks."""
+    """Some of the open pending transfers of dropped blocks, each with the fields of the image's version."""
 
     movements: list[Movement]
 

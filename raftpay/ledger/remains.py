@@ -7,24 +7,18 @@ movements.py looks them up by row and slot, window.py adds them and reports whic
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import compress
 
-from msgspec import structs
-
-from raftpay.ledger.sealed import Movement
-from raftpay.ledger.transfers import Block
+from raftpay.ledger.row import Cells, Movement
 
 
 class Part:
-    """rows: the row numbers, ascending. cells: the columns; nothing else in this Block means anything.
-
-    The links in the cells are the slots, also ascending.
-    """
+    """rows: the row numbers, ascending. The links in the cells are the slots, also ascending."""
 
     __slots__ = ("cells", "rows")
 
-    def __init__(self, rows: "array[int]", cells: Block) -> None:
+    def __init__(self, rows: "array[int]", cells: Cells) -> None:
         self.rows = rows
         self.cells = cells
 
@@ -32,16 +26,11 @@ class Part:
         return len(self.rows)
 
     def movement(self, place: int) -> Movement:
-        return structs.replace(self.cells.movement(place), row=self.rows[place])
+        return self.cells.at(place, self.rows[place])
 
     def only(self, selected: Sequence[int]) -> "Part":
         """The transfers whose entry in `selected` is 1."""
-        cells = Block(0, 0, 0)
-        for source, column in zip(self.cells.columns(), cells.columns(), strict=True):
-            column.extend(array(column.typecode, compress(source, selected)))
-        for texts, kept in zip(self.cells.texts(), cells.texts(), strict=True):
-            kept.extend(compress(texts, selected))
-        return Part(array("q", compress(self.rows, selected)), cells)
+        return Part(array("q", compress(self.rows, selected)), self.cells.only(selected))
 
 
 class Remains:
@@ -72,18 +61,6 @@ class Remains:
         self._open_counts.append(len(part))
         self._first_rows.append(part.rows[0])
         self._first_slots.append(part.cells.links[0])
-
-    def restore(self, pendings: Iterable[Movement], part_rows: int) -> None:
-        """Fills an empty table. pendings: ascending."""
-        rows, cells = array("q"), Block(0, 0, 0)
-        for pending in pendings:
-            rows.append(pending.row)
-            cells.append(pending)
-            if len(rows) == part_rows:
-                self.add(Part(rows, cells))
-                rows, cells = array("q"), Block(0, 0, 0)
-        if rows:
-            self.add(Part(rows, cells))
 
     def of_row(self, row: int) -> Movement:
         """The transfer with that row, which must be here."""
@@ -129,11 +106,3 @@ class Remains:
         smaller = part.only(bytes(map(is_open, part.cells.links)))
         assert len(smaller) == self._open_counts[number]
         self._parts[number] = smaller
-
-
-def open_movements(parts: Iterable[Part], is_open: Callable[[int], bool]) -> Iterator[Movement]:
-    """The open transfers of the parts. is_open: takes a slot."""
-    for part in parts:
-        for place, slot in enumerate(part.cells.links):
-            if is_open(slot):
-                yield part.movement(place)

@@ -156,10 +156,10 @@ class Cells:
         f"lambda self, offset, row: Movement(row, {', '.join(f'self.{column.plural}[offset]' for column in COLUMNS)})"
     )
 
-    def append(self, movement: Movement) -> None:
-        """Adds a cell to each column. Ignores movement.row."""
-        for cells, value in zip(self.all, structs.astuple(movement)[1:], strict=True):
-            cells.append(value)
+    def extend(self, movements: Sequence[Movement]) -> None:
+        """Ignores the row numbers."""
+        for column, cells in zip(COLUMNS, self.all, strict=True):
+            cells.extend(map(attrgetter(column.name), movements))
 
     def pad(self) -> None:
         """Completes rows that were added without the columns of later versions."""

@@ -85,7 +85,7 @@ def with_last(rows: SegmentRows, name: str, change: Callable[[Any], Any]) -> dic
     """The rows with one cell of the last one changed."""
     count = rows.last - rows.first
     cells, last = rows.cells.only([1] * (count - 1) + [0]), rows.cells.at(count - 1, 0)
-    cells.append(structs.replace(last, **{name: change(getattr(last, name))}))
+    cells.extend([structs.replace(last, **{name: change(getattr(last, name))})])
     return {"cells": cells}
 
 

@@ -23,6 +23,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
+from raftpay.ledger.row import COLUMNS
 from raftpay.ledger.window import WindowSizes
 from raftpay.node import Node
 from raftpay.ops.deep_check import DeepCheck, SeenBooks, check_deeply
@@ -72,7 +73,8 @@ def sealed_transfers(node: Node) -> list[Transfer]:
     for number in (0, segments // 2, segments - 1):
         lookup = node.replica.archive.lookup(number)
         places = (0, len(lookup) // 2, len(lookup) - 1)
-        texts = zip(lookup.ids(places), lookup.references(places), strict=True)
+        (reference,) = (column for column in COLUMNS if column.name == "reference")
+        texts = zip(lookup.ids(places), lookup.texts(reference, places), strict=True)
         found += [Transfer(id_, "alice", "bob", 1, reference=reference) for id_, reference in texts]
     return found
 
