@@ -443,8 +443,12 @@ class Engine:
         """Only from the current term: an offer follows a heartbeat, which told who leads."""
         is_of_leader = self.role == FOLLOWER and self.leader == peer and offer.term == self.term
         # S4: a snapshot older than the state is not even fetched.
-        if self.snapshots is not None and is_of_leader and offer.index > self.applied_index:
+        if self.snapshots is not None and is_of_leader and not self._has_applied(offer.index):
             self.snapshots.fetching.offered(peer, offer)
+
+    def _has_applied(self, index: int) -> bool:
+        """Whether a snapshot of that entry would bring nothing new, or take the state back (S4)."""
+        return index <= self.applied_index
 
     def install(self, info: SnapshotInfo, become: Callable[[], None]) -> bool:
         """Install a verified snapshot unless the state is already newer (S4). Returns whether the state now covers it.
@@ -455,7 +459,7 @@ class Engine:
         snapshot. Both happen before anything is acknowledged (S5). After a crash in between, the next start completes
         it (catch_up.py).
         """
-        if info.index <= self.applied_index:
+        if self._has_applied(info.index):
             return True
         if self.role == LEADER:
             return False  # Its log has everything committed, and must not be touched.
