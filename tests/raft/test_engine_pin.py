@@ -1,5 +1,6 @@
 """The engine overrides private methods of one version of PySyncObj: any other must be read again before it is used."""
 
+import ast
 import inspect
 from importlib.metadata import version
 from pathlib import Path
@@ -15,14 +16,12 @@ def test_the_installed_pysyncobj_is_the_one_the_overrides_were_written_for() -> 
 
 
 def test_every_private_name_that_the_engine_touches_exists_in_pysyncobj() -> None:
-    source = inspect.getsource(inspect.getmodule(StockEngine))
-    touched = {word.split("_SyncObj")[1].split("(")[0] for word in _words(source) if word.startswith("_SyncObj__")}
-    known = inspect.getsource(stock)
+    touched = _private_names_of_stock(Path(inspect.getfile(StockEngine)))
 
-    missing = sorted(name for name in touched if name not in known)
+    missing = touched - _names(Path(stock.__file__))
 
     assert touched
-    assert missing == []
+    assert missing == set()
 
 
 def test_overridden_methods_are_methods_of_pysyncobj() -> None:
@@ -37,9 +36,7 @@ def test_overridden_methods_are_methods_of_pysyncobj() -> None:
 def test_no_other_module_touches_private_names_of_pysyncobj() -> None:
     folder = Path(inspect.getfile(StockEngine)).parent
 
-    assert [path.name for path in sorted(folder.glob("*.py")) if "_SyncObj__" in path.read_text()] == [
-        "stock_engine.py"
-    ]
+    assert [path.name for path in sorted(folder.glob("*.py")) if _private_names_of_stock(path)] == ["stock_engine.py"]
 
 
 def test_there_is_no_method_to_replicate_in_the_engine() -> None:
@@ -53,5 +50,12 @@ def test_pickle_is_out_of_reach_of_the_engine() -> None:
     assert type(stock.pickle).__name__ == "_PickleRefused"
 
 
-def _words(source: str) -> list[str]:
-    return "".join(character if character.isalnum() or character == "_" else " " for character in source).split()
+def _names(path: Path) -> set[str]:
+    """Of the attributes, variables and functions in a module; and its strings, which `getattr` may take as names."""
+    nodes = ast.walk(ast.parse(path.read_text()))
+    found = (getattr(node, field, None) for node in nodes for field in ("attr", "id", "name", "value"))
+    return {name for name in found if isinstance(name, str)}
+
+
+def _private_names_of_stock(path: Path) -> set[str]:
+    return {name.removeprefix("_SyncObj") for name in _names(path) if name.startswith("_SyncObj__")}
