@@ -3,15 +3,14 @@
 `python -m tests.sim.remedies` runs them all; here only some that fail at once.
 """
 
-import re
+import ast
+from functools import cache
 from pathlib import Path
 
 import pytest
 
-from raftpay.raft import replication
-from raftpay.raft.following import append_entries
 from tests.sim.remedies.catalogue import OUT_OF_REACH, REMOVALS
-from tests.sim.remedies.edits import Edit, RemedyMovedError, taken_out
+from tests.sim.remedies.mutations import taken_out
 from tests.sim.remedies.removal import Removal
 from tests.sim.remedies.search import control, search
 
@@ -22,8 +21,8 @@ DEFECTS = {*(f"S{number}" for number in range(1, 24)), "D1", *(f"D{number}" for 
 
 @pytest.mark.parametrize("removal", REMOVALS, ids=lambda removal: removal.name)
 def test_every_remedy_is_where_it_can_be_taken_out(removal: Removal) -> None:
-    with taken_out(removal.edits):
-        assert removal.edits
+    with taken_out(removal.mutations):
+        assert removal.mutations
 
 
 @pytest.mark.parametrize(
@@ -55,26 +54,10 @@ def test_without_a_remedy_a_run_with_the_faults_that_it_names_soon_fails(name: s
 
 
 def test_with_all_remedies_back_in_place_the_same_runs_pass() -> None:
-    with taken_out(REMOVALS[0].edits):
+    with taken_out(REMOVALS[0].mutations):
         pass
 
     assert control(3, 0, 3, requests=500).whole_fails == 0
-
-
-def test_a_function_that_was_imported_before_runs_without_the_remedy_and_with_it_again() -> None:
-    code = append_entries.__code__
-
-    with taken_out([Edit("if entry.index <= commit_index:", "if False:", "append_entries")]):
-        assert append_entries.__code__ != code
-
-    assert append_entries.__code__ is code
-
-
-def test_text_that_is_gone_or_in_several_functions_is_an_error_that_names_them() -> None:
-    with pytest.raises(RemedyMovedError, match=r"'a remedy of old' .* and is nowhere"):
-        taken_out([Edit("a remedy of old", "pass")]).__enter__()
-    with pytest.raises(RemedyMovedError, match=f"{replication.__name__}.Progress"):
-        taken_out([Edit("self.is_probing, self.is_probe_sent =", "pass")]).__enter__()
 
 
 def test_every_defect_is_taken_out_or_said_to_be_out_of_reach() -> None:
@@ -84,11 +67,11 @@ def test_every_defect_is_taken_out_or_said_to_be_out_of_reach() -> None:
 
 
 def test_what_is_out_of_reach_is_held_by_a_test_that_exists() -> None:
-    missing = []
-    for entry in OUT_OF_REACH:
-        for held_by in entry.held_by:
-            path, _, name = held_by.partition("::")
-            if not (ROOT / path).exists() or not re.search(rf"^def {name}\b", (ROOT / path).read_text(), re.MULTILINE):
-                missing.append(held_by)
+    held_by = [test.partition("::") for entry in OUT_OF_REACH for test in entry.held_by]
 
-    assert missing == []
+    assert [(path, name) for path, _, name in held_by if name not in _functions_in(ROOT / path)] == []
+
+
+@cache
+def _functions_in(path: Path) -> set[str]:
+    return {node.name for node in ast.parse(path.read_text()).body if isinstance(node, ast.FunctionDef)}

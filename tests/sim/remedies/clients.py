@@ -2,7 +2,10 @@
 
 from typing import Final
 
-from tests.sim.remedies.edits import Edit
+from raftpay.client.creating import Creation
+from raftpay.client.doubts import Doubts
+from raftpay.client.lanes import Lane, SharedRequest
+from tests.sim.remedies.mutations import AtOnce, Given, ReadAs
 from tests.sim.remedies.removal import Removal
 
 REMOVALS: Final = (
@@ -10,25 +13,20 @@ REMOVALS: Final = (
         "outcome-over-calls",
         "outcomes",
         "a client forgets with each call that what it sends again may have happened",
-        (
-            Edit(
-                "return self._has_lost_count or not self._ids.isdisjoint(ids)",
-                "return self._has_lost_count",
-            ),
-        ),
+        (Given(Doubts.has_any, {"ids": ()}),),
         faults=("partition", "exile"),
     ),
     Removal(
         "outcome-over-restarts",
         "outcomes",
         "a program that was started again does not say that the one before may have sent it",
-        (Edit("if not (sent_before or is_under_way or", "if not (is_under_way or"),),
+        (Given(Creation.check_denial, {"sent_before": False}),),
         faults=("partition", "exile"),
     ),
     Removal(
         "parts-wait",
         "order",
         "a client sends a part of a list again before the one before has its results",
-        (Edit("await shared.turn", "pass"),),
+        (ReadAs(SharedRequest, "turn", lambda shared: shared.turn and AtOnce(), within=Lane._carry),),
     ),
 )

@@ -1,115 +1,145 @@
 """Removals: the journal and the hard state on the disk."""
 
+from collections.abc import Callable
 from typing import Final
+from unittest.mock import ANY
 
-from tests.sim.remedies.edits import Edit
+from crc32c import crc32c
+
+from raftpay.errors import CorruptionError
+from raftpay.storage.files import _write_temporary, put_in_place
+from raftpay.storage.hard_state import HARD_STATE_NAME, HardStateFile, _Body, _decode, draw_incarnation
+from raftpay.storage.journal import Journal
+from raftpay.storage.marks import Marks
+from raftpay.storage.records import decode_payload, scan_records
+from raftpay.storage.recovery import _Scan, recover
+from raftpay.storage.segment import erase
+from raftpay.storage.sim_disk import SimDisk, SimFile
+from raftpay.storage.sync_job import SyncJob
+from tests.sim.remedies.mutations import Around, Instead, ReadAs, Returns, Skipped, Unwritten
 from tests.sim.remedies.removal import Removal
+
+
+def forget_if_corrupt(
+    open_file: Callable[..., HardStateFile],
+    cls: type[HardStateFile],
+    disk: SimDisk,
+    cluster_id: str,
+    *,
+    draw: Callable[[], int] = draw_incarnation,
+) -> HardStateFile:
+    try:
+        return open_file(cls, disk, cluster_id, draw=draw)
+    except CorruptionError:
+        if not disk.exists(HARD_STATE_NAME):
+            raise
+        return cls(disk, _Body(0, None, cluster_id, draw(), b""), draw)
+
+
+def announce_no_cut(store: Callable[..., None], marks: Marks, **changes: int) -> None:
+    if not changes["cut_segment"]:
+        store(marks, **changes)
+
 
 REMOVALS: Final = (
     Removal(
         "journal-fsync",
         "D1",
         "the journal is never fsynced",
-        (Edit("segment.file.fdatasync()", "pass", "SyncJob.run"),),
+        (Skipped(SimFile.fdatasync, within=SyncJob.run),),
     ),
     Removal(
         "segment-name-fsync",
         "D1",
         "the names of new segments are not fsynced",
-        (Edit("if self.is_linking:", "if False:"),),
+        (Skipped(SimDisk.fsync_folder, within=SyncJob.run),),
     ),
     Removal(
         "sync-ends-at-cut",
         "D1",
         "an fsync that began before a cut counts for what was appended after it",
-        (Edit("job.index = min(job.index, self.last_index)", "pass"),),
+        (Unwritten(SyncJob, "index", within=Journal.truncate_from),),
         faults=("exile", "slow"),
     ),
     Removal(
         "write-again",
         "D1",
         "what a killed process has left in the page cache counts as synced at the next start",
-        (Edit("scan.write_again()", "pass"),),
+        (Skipped(_Scan.write_again),),
     ),
     Removal(
         "file-fsync",
         "D1, D3, D6",
         "term and vote, snapshots and history are renamed into place before their bytes are fsynced",
-        (Edit("file.fdatasync()", "pass", "_write_temporary"),),
+        (Skipped(SimFile.fdatasync, within=_write_temporary),),
     ),
     Removal(
         "file-name-fsync",
         "D1, D3, D6",
         "the rename of such a file is not fsynced",
-        (Edit('disk.fsync_folder(name.rpartition("/")[0])', "pass"),),
+        (Skipped(SimDisk.fsync_folder, within=put_in_place),),
     ),
     Removal(
         "hard-state-fsync-at-start",
         "seed 5032",
         "a start relies on a rename that the killed process before it has not fsynced",
-        (Edit('disk.fsync_folder("")', "pass", "HardStateFile.open"),),
+        (Skipped(SimDisk.fsync_folder, within=HardStateFile.open),),
     ),
     Removal(
         "unreadable-hard-state",
         "D3",
         "an unreadable hard state is taken for no term and no vote",
-        (Edit("body = _decode(read_whole(disk, HARD_STATE_NAME), cluster_id)",
-              "try:\n                body = _decode(read_whole(disk, HARD_STATE_NAME), cluster_id)\n"
-              "            except CorruptionError:\n"
-              '                body = _Body(0, None, cluster_id, draw(), b"")'),),
+        (Around(HardStateFile.open, forget_if_corrupt),),
     ),
     Removal(
         "hard-state-crc",
         "D9",
         "the bytes of term and vote are not checked",
-        (Edit("if crc32c(body, crc32c(data[: _HEAD.size])) != _CRC.unpack_from(data, _HEAD.size)[0] "
-              "or length != len(body):", "if False:"),),
+        (Returns(crc32c, ANY, within=_decode),),
     ),
     Removal(
         "record-crc",
         "D9",
         "the bytes of an entry are not checked at the start",
-        (Edit("if crc32c(view[position + 4 : end], salt) != record_crc: break", "pass"),),
+        (Returns(crc32c, ANY, within=scan_records),),
     ),
     Removal(
         "record-crc-when-read",
         "D9",
         "the bytes of an entry are not checked when it is read back",
-        (Edit("if crc32c(memoryview(data)[position + 4 : end], salt) != record_crc: return None", "pass"),),
+        (Returns(crc32c, ANY, within=decode_payload),),
         faults=("rot",),
     ),
     Removal(
         "corruption-is-no-torn-tail",
         "D9, D12",
         "what is wrong in the journal is cut as a torn tail, synced or not",
-        (Edit("if fault is None or (fault.index > self.durable_index and fault.is_torn and not self.astray):",
-              "if True:"),),
+        (Skipped(_Scan.judge),),
     ),
     Removal(
         "astray-is-no-torn-tail",
         "D12",
         "a newest record that the disk wrote elsewhere passes for a torn tail",
-        (Edit("and fault.is_torn and not self.astray", "and fault.is_torn"),),
+        (ReadAs(_Scan, "astray", lambda _scan: ""),),
         faults=("misdirect",),
     ),
     Removal(
         "erase-at-cut",
         "D12",
         "a cut leaves the old records behind the new end",
-        (Edit("erase(segment.file, start, stop) segment.file.fdatasync()", "pass"),),
+        (Skipped(erase, within=Journal._cut), Skipped(SimFile.fdatasync, within=Journal._cut)),
     ),
     Removal(
         "erase-torn-tail",
         "D12",
         "a start leaves the torn tail behind the new end",
-        (Edit("self.marks.store_durably(cut_segment=last.number, cut_offset=last.end) self.erase_cut()", "pass"),),
+        (Skipped(Marks.store_durably, within=_Scan.cut), Skipped(_Scan.erase_cut, within=_Scan.cut)),
     ),
     Removal(
         "announce-cut",
         "D12",
         "a cut is not announced before it is made",
-        (Edit("self._marks.store_durably( cut_segment=segment.number, cut_offset=start, "
-              "synced_index=min(self.synced_index, index - 1) )", "pass"),),
+        (Around(Marks.store_durably, announce_no_cut, within=Journal._cut),),
         faults=("torn", "exile"),
         first=10,
     ),
@@ -117,14 +147,14 @@ REMOVALS: Final = (
         "finish-cut",
         "D12",
         "a start does not finish the cut that a crash has interrupted",
-        (Edit("scan.finish_truncation()", "pass"),),
+        (Skipped(_Scan.finish_truncation),),
         faults=("torn", "exile"),
     ),
     Removal(
         "marks-again",
         "seed 20000, seed 580",
         "a start relies on marks that the killed process before it has not fsynced",
-        (Edit("marks.store_durably() scan.finish_reset()", "scan.finish_reset()"),),
+        (Skipped(Marks.store_durably, within=recover),),
         remark="a kill and a power loss have to follow each other closely; held by `tests/sim/test_findings.py`",
         faults=("torn",),
     ),
@@ -132,27 +162,28 @@ REMOVALS: Final = (
         "compaction-in-marks",
         "D5",
         "segments are removed before the marks durably say so",
-        (Edit("self._marks.store_durably(first_segment=self._segments[0].number)",
-              "self._marks.store(first_segment=self._segments[0].number)"),),
+        (Instead(Marks.store_durably, Marks.store, within=Journal.compact_to),),
     ),
     Removal(
         "reset-in-marks",
         "D5, D6",
         "the log of an installed snapshot is begun before the marks durably say so",
-        (Edit("self._marks.store_durably(first_segment=header.number, synced_index=header.first_index - 1)",
-              "self._marks.store(first_segment=header.number, synced_index=header.first_index - 1)"),),
+        (Instead(Marks.store_durably, Marks.store, within=Journal._begin_anew),),
     ),
     Removal(
         "reset-fsync",
         "D5, D6",
         "the marks name the first segment of a new log before it is fsynced",
-        (Edit('file.fdatasync() self._disk.fsync_folder("journal")', "pass", "_make_reset"),),
+        (
+            Skipped(SimFile.fdatasync, within=Journal._make_reset),
+            Skipped(SimDisk.fsync_folder, within=Journal._make_reset),
+        ),
     ),
     Removal(
         "finish-reset",
         "D5, D6",
         "a start does not finish the reset that a crash has interrupted",
-        (Edit("scan.finish_reset()", "pass"),),
+        (Skipped(_Scan.finish_reset),),
         faults=("torn", "partition"),
     ),
-)  # fmt: skip
+)

@@ -1,24 +1,25 @@
 """Removals: terms, votes, elections, and what a leader tells its clients."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from math import inf
 from typing import Final
 
+from pysyncobj import SyncObj
+
 from raftpay.errors import NotLeaderError
-from raftpay.raft.applying import Applier
+from raftpay.raft.applying import Applier, Done
+from raftpay.raft.books import Books
 from raftpay.raft.clocks import agreed_time
 from raftpay.raft.elections import Elections
+from raftpay.raft.engine import Engine
 from raftpay.raft.log import RaftLog
 from raftpay.raft.reads import Reads
 from raftpay.raft.replication import Replication
 from raftpay.raft.stock_engine import LEADER, StockEngine
 from raftpay.service.calls import Call
 from raftpay.service.reads import LinearizableReads
-from tests.sim.remedies.edits import Edit, Instead
+from tests.sim.remedies.mutations import Around, Given, Instead, ReadAs, Returns, Skipped
 from tests.sim.remedies.removal import Removal
-
-step_down_after, confirm, answered, begin_reads = (
-    StockEngine.tick_as_leader, Reads.confirm, Reads.answered, Reads.__init__
-)  # fmt: skip
 
 
 def believe_then_save(stock: StockEngine, term: int, voted_for: str | None) -> None:
@@ -39,6 +40,16 @@ def join_round(reads: LinearizableReads, call: Call, steps: Iterator[None]) -> N
             reads._start_round()
 
 
+def add_through_stock(add: Callable[..., int], engine: Engine, entry: bytes, done: Done) -> int:
+    def enqueue(*_entry: object) -> None:
+        del engine.log.add  # Stock appends to the log itself.
+        engine.stock._applyCommand(entry, None)
+        SyncObj._checkCommandsToApply(engine.stock)
+
+    engine.log.add = enqueue
+    return add(engine, entry, done)
+
+
 REMOVALS: Final = (
     Removal(
         "vote-saved",
@@ -50,7 +61,7 @@ REMOVALS: Final = (
         "term-saved",
         "5.2",
         "term and vote are not saved",
-        (Instead(RaftLog.setCurrentTerm, lambda _log, _term, _voted_for: None),),
+        (Skipped(RaftLog.setCurrentTerm),),
     ),
     Removal(
         "saved-then-believed",
@@ -70,7 +81,7 @@ REMOVALS: Final = (
         "books-compared",
         "books",
         "a node whose books are not those of a majority goes on",
-        (Edit("if self._own.get(index, digest) != digest:", "if False:"),),
+        (Skipped(Books._check),),
         faults=("alter",),
     ),
     Removal(
@@ -83,20 +94,19 @@ REMOVALS: Final = (
         "pre-vote-stickiness",
         "S16",
         "a pre-vote is granted also by those who hear the leader, and by the leader",
-        (Instead(Elections._has_leader, lambda _elections: False),),
+        (Returns(Elections._has_leader, False),),
     ),
     Removal(
         "sign-of-life",
         "9.6",
         "entries and files that come from the leader, with its heartbeats behind them, do not show that it lives",
-        (Instead(Elections.receiving, lambda _elections, _peer: []),),
+        (Returns(Elections.receiving, ()),),
     ),
     Removal(
         "step-down",
         "S15",
         "a leader that nobody answers stays in office for 30 s",
-        (Instead(StockEngine.tick_as_leader,
-                 lambda stock, fallback_timeout_s: step_down_after(stock, fallback_timeout_s=30.0)),),
+        (Given(StockEngine.tick_as_leader, {"fallback_timeout_s": 30.0}),),
     ),
     Removal(
         "ready-with-own-entry",
@@ -114,21 +124,20 @@ REMOVALS: Final = (
         "proposals-end-with-leadership",
         "S11, S14",
         "proposals outlive the leadership in which they were made",
-        (Instead(Applier.abandon, lambda _applier: None),),
+        (Skipped(Applier.abandon),),
     ),
     Removal(
         "no-stock-queue",
         "seed 53",
         "proposals pass stock's queue",
-        (Edit("self.log.add(entry, index, self.term)",
-              "self.stock._applyCommand(entry, None); self.stock._checkCommandsToApply()"),),
+        (Around(Engine._add, add_through_stock),),
         faults=("stall",),
     ),
     Removal(
         "read-round",
         "S15",
         "a leader answers reads without asking a majority whether it still leads",
-        (Instead(Reads.confirm, lambda reads, _round, index, confirmed: confirm(reads, 0, index, confirmed)),),
+        (Given(Reads.confirm, {"round_": 0}),),
     ),
     Removal(
         "read-round-begun-after",
@@ -147,18 +156,21 @@ REMOVALS: Final = (
         "follower-asks",
         "S15",
         "a follower answers reads from what it has, without asking the leader",
-        (Edit("self._send(leader, ReadIndex(self.reads.ask(done)))", "done(None)"),),
+        (
+            Instead(Reads.ask, lambda _reads, done: done(None)),
+            ReadAs(Engine, "_send", lambda _engine: lambda *_message: None, within=Engine.request_read),
+        ),
     ),
     Removal(
         "follower-waits",
         "S15",
         "a follower answers a read once the leader has told the index, applied or not",
-        (Instead(Reads.answered, lambda reads, number, index, _applied: answered(reads, number, index, index)),),
+        (Given(Reads.answered, {"applied_index": inf}),),
     ),
     Removal(
         "question-numbers",
         "S13",
         "the questions of a follower to its leader are numbered from 1 in each life",
-        (Instead(Reads.__init__, lambda reads, first_number: begin_reads(reads, first_number=0)),),
+        (Given(Reads.__init__, {"first_number": 0}),),
     ),
-)  # fmt: skip
+)

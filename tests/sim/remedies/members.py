@@ -1,44 +1,56 @@
 """Removals: who belongs to the group, whose disk counts, and which commands all can apply."""
 
 from typing import Final
+from unittest.mock import ANY
 
+from raftpay.raft.foundation import Foundation
+from raftpay.raft.log import RaftLog
 from raftpay.raft.member_changes import MemberChanges
 from raftpay.raft.members import Configurations
+from raftpay.raft.membership import Membership
+from raftpay.raft.messages import Hello
 from raftpay.raft.promises import Promises
-from raftpay.raft.replication import Replication
-from tests.sim.remedies.edits import Edit, Instead
+from raftpay.raft.replication import Progress, Replication
+from raftpay.storage.hard_state import HardStateFile
+from raftpay.storage.journal import Journal
+from tests.sim.remedies.mutations import Instead, ReadAs, Returns, Skipped, Unwritten
 from tests.sim.remedies.removal import Removal
+
+
+def newest_version_of_any(membership: Membership) -> int:
+    return max((member.command_version for member in membership.members.values()), default=0)
+
 
 REMOVALS: Final = (
     Removal(
         "one-change-at-a-time",
         "S10",
         "a change of the members is proposed while another is under way",
-        (Instead(MemberChanges.is_under_way, lambda _changes: False),),
+        (Returns(MemberChanges.is_under_way, False),),
     ),
     Removal(
         "members-after-restart",
         "S23",
         "a start forgets the changes of the members that are in the log",
-        (Edit("if index > self.configurations.index:", "if False:"),),
+        (Returns(Journal.beginning_with, (), within=RaftLog.__init__),),
     ),
     Removal(
         "members-in-snapshot",
         "S23",
         "a snapshot does not say who the members are",
-        (Edit("if members: self.configurations.install", "if False:\n            self.configurations.install"),),
+        (Skipped(Configurations.install),),
     ),
     Removal(
         "members-go-with-cut",
         "S23",
         "a change of the members stays in force when it is cut from the log",
-        (Instead(Configurations.truncate_from, lambda _configurations, _index: None),),
+        (Skipped(Configurations.truncate_from),),
     ),
     Removal(
         "heard-until-committed",
         "seed 900149",
         "a node hangs up on a member as soon as its removal is in the log, committed or not",
-        (Edit("possible = self._log.configurations.since(commit_index)", "possible = [self.members]"),),
+        (Instead(Configurations.since, lambda known, _index: [known.members], within=Membership.addresses),),
         remark="a removal has to be undone while its member leads without it: none in 400 seeds either; held by "
         "`tests/raft/test_membership_rules.py`",
         faults=("blackout", "exile", "kill", "membership", "partition"),
@@ -47,37 +59,39 @@ REMOVALS: Final = (
         "empty-disks-do-not-count",
         "rebuild",
         "the votes and acknowledgements of a replaced disk count as those of the one that is gone",
-        (Edit("if name in self.hellos and self.hellos[name].incarnation == self.members[name].incarnation",
-              "if name in self.hellos"),
-         Edit("self._name in voting and self.members[self._name].incarnation == self._log.hard_state.incarnation",
-              "self._name in voting")),
+        (
+            ReadAs(Hello, "incarnation", lambda _hello: ANY, within=Membership._count),
+            ReadAs(HardStateFile, "incarnation", lambda _file: ANY, within=Membership._count),
+        ),
     ),
     Removal(
         "progress-of-a-disk",
         "S1, rebuild",
         "what a disk had acknowledged stays counted after it was replaced, and when the new one says that it has less",
-        (Instead(Replication.met, lambda _replication, _hello, is_replaced: None),
-         Edit("self.match_index = max(1, min(self.match_index, reply.match_index, reply.prev_index - 1))", "pass")),
+        (Skipped(Replication.met), Unwritten(Progress, "match_index", within=Progress.answered)),
         faults=("exile", "wipe"),
     ),
     Removal(
         "found-with-empty-disks-only",
         "rebuild",
         "an operator may found the cluster anew, although others have its books",
-        (Edit("if belonging: raise MembershipError(", "if False:\n            raise MembershipError("),),
+        (
+            ReadAs(Hello, "founding_id", lambda _hello: 0, within=Foundation.found),
+            ReadAs(Hello, "is_fresh", lambda _hello: True, within=Foundation.found),
+        ),
         faults=("volume",),
     ),
     Removal(
         "older-copies",
         "rebuild",
         "a node whose directory was put back to an older copy counts as what it was",
-        (Instead(Promises.is_broken, lambda _promises, _promise: False),),
+        (Returns(Promises.is_broken, False),),
         faults=("copy",),
     ),
     Removal(
         "versions-all-know",
         "S20",
         "commands are written in the newest version that some member knows",
-        (Edit("self.command_version = min(met, default=0)", "self.command_version = max(met, default=0)"),),
+        (ReadAs(Membership, "command_version", newest_version_of_any),),
     ),
-)  # fmt: skip
+)

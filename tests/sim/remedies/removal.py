@@ -1,9 +1,9 @@
-"""What a removal is: one remedy of the engine, and the edits that take it out. Pure: nothing is run from here."""
+"""What a removal is: one remedy of the engine, and the mutations that take it out. Pure: nothing is run from here."""
 
 from dataclasses import dataclass
 
 from raftpay.sim.story import Story
-from tests.sim.remedies.edits import Edit, Instead
+from tests.sim.remedies.mutations import Mutation
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,7 +18,7 @@ class Removal:
     name: str
     defects: str
     taken_out: str
-    edits: tuple[Edit | Instead, ...]
+    mutations: tuple[Mutation, ...]
     nodes: int = 3
     remark: str = ""
     faults: tuple[str, ...] = ()

@@ -1,19 +1,20 @@
 """Removals: the log, its replication and the commit rule."""
 
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
+from raftpay.errors import DiskFullError
 from raftpay.raft.elections import Elections
-from raftpay.raft.following import Following, is_conflict, is_previous
+from raftpay.raft.following import Following, append_entries, is_conflict, is_previous
 from raftpay.raft.log import RaftLog
 from raftpay.raft.replication import Progress, Replication
 from raftpay.raft.stock_engine import LEADER
-from tests.sim.remedies.edits import Edit, Instead
+from tests.sim.remedies.mutations import Around, Instead, Returns
 from tests.sim.remedies.removal import Removal
 
-is_led_by, is_followed_by = Elections.is_led_by, Elections.is_followed_by
 
-
-def follow_old_leaders(elections: Elections, peer: str, term: int) -> bool:
+def follow_old_leaders(is_led_by: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
     stock = elections._stock
     return is_led_by(elections, peer, term if stock.role == LEADER else max(term, stock.term))
 
@@ -21,6 +22,15 @@ def follow_old_leaders(elections: Elections, peer: str, term: int) -> bool:
 def count_unsynced(replication: Replication) -> int:
     matches = ((peer, progress.match_index) for peer, progress in replication.followers.items())
     return replication._membership.reached_by_majority(replication._log.journal.last_index, matches)
+
+
+def count_old_replies(is_followed_by: Callable[..., bool], elections: Elections, peer: str, term: int) -> bool:
+    return is_followed_by(elections, peer, max(term, elections._stock.term))
+
+
+def ignore_full_disk(add: Callable[..., None], *arguments: object) -> None:
+    with suppress(DiskFullError):
+        add(*arguments)
 
 
 REMOVALS: Final = (
@@ -40,7 +50,7 @@ REMOVALS: Final = (
         "cut-at-conflicts",
         "S1",
         "a follower cuts what a message repeats, whether or not a term differs",
-        (Instead(is_conflict, lambda _journal, _entry: True),),
+        (Returns(is_conflict, True),),
     ),
     Removal(
         "previous-term",
@@ -52,7 +62,7 @@ REMOVALS: Final = (
         "old-terms",
         "5.1",
         "a follower takes entries from the leader of an old term",
-        (Instead(Elections.is_led_by, follow_old_leaders),),
+        (Around(Elections.is_led_by, follow_old_leaders),),
     ),
     Removal(
         "commit-verified",
@@ -72,8 +82,7 @@ REMOVALS: Final = (
         "reply-terms",
         "S2",
         "an acknowledgement that was given to another term counts in this one",
-        (Instead(Elections.is_followed_by,
-                 lambda elections, peer, term: is_followed_by(elections, peer, max(term, elections._stock.term))),),
+        (Around(Elections.is_followed_by, count_old_replies),),
         nodes=5,
         faults=("exile",),
     ),
@@ -87,15 +96,14 @@ REMOVALS: Final = (
         "full-disk-stops-acknowledging",
         "D10",
         "an entry for which the disk had no room counts as appended",
-        (Edit("entries again, once per heartbeat until there is room. break",
-              "entries again.\n                pass"),),
+        (Around(RaftLog.add, ignore_full_disk, within=append_entries),),
         faults=("full",),
     ),
     Removal(
         "commit-own-term",
         "5.4.2",
         "a leader commits entries of earlier terms by counting",
-        (Instead(Replication.is_of_this_term, lambda _replication, _index: True),),
+        (Returns(Replication.is_of_this_term, True),),
         faults=("exile", "kill"),
     ),
     Removal(
@@ -104,4 +112,4 @@ REMOVALS: Final = (
         "after a start everything in the journal counts as committed",
         (Instead(RaftLog.getRaftCommitIndex, lambda log: max(1, log.journal.last_index)),),
     ),
-)  # fmt: skip
+)

@@ -1,31 +1,49 @@
 """Removals: what scrubbing takes for damage, and how that is put right."""
 
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
-from tests.sim.remedies.edits import Edit
+from raftpay.storage.journal import Journal
+from raftpay.storage.scrub import SegmentReading
+from raftpay.storage.segment import JournalSegment
+from tests.sim.remedies.mutations import Around, Unwritten
 from tests.sim.remedies.removal import Removal
+
+
+def unsync_last_entry_only(
+    write: Callable[..., None], journal: Journal, segment: JournalSegment, *what: object, index: int
+) -> None:
+    write(journal, segment, *what, index=segment.last_index)
+
+
+def end_every_full_segment(
+    read: Callable[..., SegmentReading | None], journal: Journal, number: int
+) -> SegmentReading | None:
+    reading = read(journal, number)
+    return reading and replace(reading, has_end=number != journal.segment_numbers[-1])
+
 
 REMOVALS: Final = (
     Removal(
         "mended-is-unsynced",
         "rot",
         "an entry that was written again counts as synced at once",
-        (Edit("self.synced_index = max(self.first_index - 1, min(self.synced_index, index - 1))", "pass",
-              "_write_again"),),
+        (Unwritten(Journal, "synced_index", within=Journal._write_again),),
         faults=("rot", "unreadable", "misdirect"),
     ),
     Removal(
         "mended-header-is-unsynced",
         "seed 3000051",
         "the entries behind a header that was written again count as synced at once",
-        (Edit("index = min(segment.first_index, segment.last_index)", "index = segment.last_index"),),
+        (Around(Journal._write_again, unsync_last_entry_only, within=Journal.rewrite_header),),
         faults=("unreadable",),
     ),
     Removal(
         "end-of-what-is-synced",
         "seed 3000003",
         "what is not synced yet of a segment that is full counts as room that has to be zero",
-        (Edit("and segment.last_index <= self.synced_index", "", "Journal.reading"),),
+        (Around(Journal.reading, end_every_full_segment),),
         faults=("slow", "power", "rot"),
     ),
-)  # fmt: skip
+)

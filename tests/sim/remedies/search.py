@@ -9,7 +9,7 @@ from types import FrameType
 from typing import Final
 
 from raftpay.sim.run import Plan, check_kinds, simulate
-from tests.sim.remedies.edits import taken_out
+from tests.sim.remedies.mutations import taken_out
 from tests.sim.remedies.removal import Removal
 
 # A run takes a second. One that takes so long does not end: what is without a remedy may spin.
@@ -47,7 +47,7 @@ def search(removal: Removal, *, nodes: int, first: int, seeds: int, requests: in
     kinds = check_kinds(removal.faults)
     for count, seed in enumerate(range(first, first + seeds), 1):
         plan = Plan(seed, nodes=nodes, requests=requests, kinds=kinds, story=removal.story)
-        with taken_out(removal.edits):
+        with taken_out(removal.mutations):
             violation, what = _run(plan)
         if violation and not _run(plan)[0]:
             return Found(nodes, count, time.process_time() - began_s, violation, what, whole_fails)

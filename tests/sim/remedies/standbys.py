@@ -1,26 +1,41 @@
 """Removals: what a cluster and its successor do, so that there is one live ledger, and a lease bounds the loss."""
 
+from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Final
 
+from raftpay.recovery.backups import Backups
+from raftpay.recovery.bucket import ReplyError
+from raftpay.recovery.following import Following
+from raftpay.recovery.inheriting import Inheriting, lease_of
+from raftpay.recovery.shipping import Shipping
+from raftpay.recovery.succession import Fence
+from raftpay.replica.epochs import Epoch
 from raftpay.sim.story import LEASE_S, LEASES, Ending, Story
 from raftpay.sim.target import Weather
-from tests.sim.remedies.edits import Edit
+from tests.sim.remedies.mutations import Around, Instead, ReadAs, Returns, Skipped
 from tests.sim.remedies.removal import Removal
 
 _TWO: Final = "never two ledgers that acknowledge"
-_LEASE_NEEDS_NO_BACKUP: Final = Edit("min(self._looked_s, self._shipping.acknowledged_s)", "self._looked_s")
+_LEASE_NEEDS_NO_BACKUP: Final = ReadAs(Shipping, "acknowledged_s", lambda _shipping: inf, within=Fence.may_acknowledge)
+
+
+def prove_first_look_only(
+    look: Callable[..., Awaitable[None]], fence: Fence, started_s: float, *, needs_proof: bool
+) -> Awaitable[None]:
+    return look(fence, started_s, needs_proof=fence._looked_s == -inf)
+
+
+def fresh_without_lease(fence: Fence) -> float:
+    return fence._looked_s if fence._lease_s else inf
+
 
 REMOVALS: Final = (
     Removal(
         "standby-compares",
         "standby",
         "a standby does not compare its ledger with that of the cluster that it follows",
-        (
-            Edit(
-                "if wrong := [index for index, digest in samples if own.get(index, digest) != digest]:",
-                "if wrong := []:",
-            ),
-        ),
+        (Skipped(Following._compare),),
         faults=("none",),
         story=Story(ending=Ending.SWITCH, is_wrong=True),
         violation="liveness",
@@ -29,7 +44,7 @@ REMOVALS: Final = (
         "standby-without-books",
         "standby",
         "a standby's node with an empty disk takes its ledger for an open one, and never follows",
-        (Edit("epoch.is_open and epoch.origin is not None", "epoch.is_open"),),
+        (ReadAs(Epoch, "origin", lambda _epoch: Epoch(), within=Following._has_taken_over),),
         faults=("wipe", "transfer"),
         story=Story(ending=Ending.SWITCH),
     ),
@@ -37,7 +52,7 @@ REMOVALS: Final = (
         "heir-waits-for-the-lease",
         "standby",
         "a promoted standby opens although the lease of the other cluster has not ended",
-        (Edit("lease_s + _CLOSING_S_MAX", "_CLOSING_S_MAX"),),
+        (Returns(lease_of, 0.0, within=Following._claim),),
         faults=("none",),
         story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S),
         violation=_TWO,
@@ -46,7 +61,7 @@ REMOVALS: Final = (
         "states-name-the-lease",
         "standby",
         "a successor knows of a lease only by its object, which the target has lost",
-        (Edit(", *(state.lease_s for state in states)", ""),),
+        (Returns(Backups.newest_states, (), within=lease_of),),
         faults=("none",),
         story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S, losses=((3.1, LEASES),)),
         violation=_TWO,
@@ -55,7 +70,7 @@ REMOVALS: Final = (
         "restored-waits-for-the-lease",
         "restore",
         "a restored cluster opens although the lease of the other one has not ended",
-        (Edit("self._claimed_s + lease_s - self._now_s()", "0"),),
+        (Returns(lease_of, 0.0, within=Inheriting._claim),),
         faults=("none",),
         story=Story(ending=Ending.RESTORE, lease_s=40.0),
         violation=_TWO,
@@ -65,8 +80,8 @@ REMOVALS: Final = (
         "standby",
         "any 404 shows that there is no successor, and that alone renews the lease",
         (
-            Edit('(self.status, self.code) == (HTTPStatus.NOT_FOUND, "NoSuchKey")', "self.status == 404"),
-            Edit("needs_proof=is_new or bool(self._lease_s) or", "needs_proof="),
+            Instead(ReplyError.is_no_such_key, lambda error: error.status == 404),
+            Around(Fence._look, prove_first_look_only),
             _LEASE_NEEDS_NO_BACKUP,
         ),
         faults=("none",),
@@ -87,8 +102,8 @@ REMOVALS: Final = (
         "standby",
         "a cluster without a lease that comes back acknowledges before it has seen the target",
         (
-            Edit("if self._is_over or not self._shipping.is_confirmed:", "if self._is_over:"),
-            Edit("now_s < self._looked_s + _FRESH_S or", "True or"),
+            ReadAs(Shipping, "is_confirmed", lambda _shipping: True, within=Fence.may_acknowledge),
+            ReadAs(Fence, "_looked_s", fresh_without_lease, within=Fence.may_acknowledge),
         ),
         faults=("none",),
         story=Story(ending=Ending.PROMOTION, is_stopped=True),
