@@ -11,16 +11,16 @@ Only ledger.py calls this. restoring.py reads images back.
 
 from array import array
 from collections.abc import Iterator, Sequence
-from itertools import chain, compress
 from typing import Final, cast
 
-from msgspec import Raw, Struct, structs
+from msgspec import Raw, Struct, msgpack, structs
 
 from raftpay import native
 from raftpay.ledger.books import Books
 from raftpay.ledger.digest import FoldState, packed
 from raftpay.ledger.image_format import (
     ACCESS_VERSION,
+    PART_ROWS,
     AccessPart,
     AccountsPart,
     BlockHead,
@@ -38,7 +38,6 @@ from raftpay.ledger.image_format import (
     spans,
 )
 from raftpay.ledger.pendings import PENDING_OPEN
-from raftpay.ledger.remains import Part
 from raftpay.ledger.reversed_amounts import pairs_of
 from raftpay.ledger.row import Movement, columns_of
 from raftpay.ledger.transfers import Block
@@ -147,18 +146,26 @@ class LedgerImage:
             yield ReversedPart(pairs)
         for entries in in_parts(self._access):
             yield AccessPart(entries)
-        holds = chain.from_iterable(self._open_rows(part, row_version) for part in self._remains)
-        for movements in in_parts(holds):
-            yield RemainsPart(movements)
+        yield from self._open_remains(row_version)
         for block in self._blocks:
             yield from self._block(block, row_version)
 
-    def _open_rows(self, part: Part, row_version: int) -> Iterator[Movement]:
-        """The part's open transfers. They are plain tuples, which the encoder writes like a Movement."""
+    def _open_remains(self, row_version: int) -> Iterator[RemainsPart]:
+        """There may be a million of them in every image, so they are encoded straight from their columns."""
         statuses, first = self._statuses, self._first_slot
-        are_open = [statuses[slot - first] == PENDING_OPEN for slot in part.cells.links]
-        columns = (cells[:] for cells in part.cells.all[: len(columns_of(row_version))])
-        return cast(Iterator[Movement], compress(zip(part.rows, *columns, strict=True), are_open))
+        pieces, count = list[bytes](), 0
+        for part in self._remains:
+            columns = (part.rows, *part.cells.all[: len(columns_of(row_version))])
+            places = [place for place, slot in enumerate(part.cells.links) if statuses[slot - first] == PENDING_OPEN]
+            while places:
+                some, places = places[: PART_ROWS - count], places[PART_ROWS - count :]
+                pieces.append(_packed_rows(columns, array("q", some)))
+                count += len(some)
+                if count == PART_ROWS:
+                    yield _remains_part(pieces, count)
+                    pieces, count = [], 0
+        if count:
+            yield _remains_part(pieces, count)
 
     def _block(self, block: Block, row_version: int) -> Iterator[Struct]:
         """The part of the block that existed then: the open block goes on growing."""
@@ -185,6 +192,18 @@ class LedgerImage:
             created_at=packed(accounts.created_at[first:last]),
             balances=[packed(column[first:last]) for column in balances],
         )
+
+
+def _packed_rows(columns: tuple["array[int] | list[str]", ...], places: "array[int]") -> bytes:
+    """The rows at these places, each as a msgpack array, like a Movement."""
+    if native.IS_COMPILED:
+        return native.sealing.packed_rows(columns, places)
+    return b"".join(map(msgpack.encode, zip(*(map(cells.__getitem__, places) for cells in columns), strict=True)))
+
+
+def _remains_part(pieces: list[bytes], count: int) -> RemainsPart:
+    array_head = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")
+    return RemainsPart(cast(list[Movement], Raw(b"".join((array_head, *pieces)))))
 
 
 def _texts(column: list[str], first: int, last: int) -> list[str]:

@@ -10,7 +10,7 @@ segments, Parquet files, lookup files and the SQL view all follow from that tabl
 
 from array import array
 from collections.abc import Callable, Iterable, Sequence
-from itertools import compress
+from itertools import compress, islice
 from operator import attrgetter
 from typing import Annotated, Any, ClassVar, Final, get_args
 
@@ -158,8 +158,9 @@ class Cells:
 
     def extend(self, movements: Sequence[Movement]) -> None:
         """Ignores the row numbers."""
-        for column, cells in zip(COLUMNS, self.all, strict=True):
-            cells.extend(map(attrgetter(column.name), movements))
+        columns = islice(zip(*map(structs.astuple, movements), strict=True), 1, None)
+        for cells, values in zip(self.all, columns, strict=bool(movements)):
+            cells.extend(array(cells.typecode, values) if isinstance(cells, array) else values)
 
     def pad(self) -> None:
         """Completes rows that were added without the columns of later versions."""

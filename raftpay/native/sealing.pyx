@@ -1,8 +1,8 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""The inner loops of sealing and of the id index, compiled. Long ones run without the interpreter's lock, so the event
-loop goes on meanwhile.
+"""The inner loops of sealing, snapshots and the id index, compiled. Long ones run without the interpreter's lock, so
+the event loop goes on meanwhile.
 
-Each does the same as Python code in `archive`, which is the specification and is named there. Columns are buffers of
+Each does the same as the Python code that it names, which is the specification. Columns are buffers of
 numbers, checked by the caller to have the same length.
 """
 
@@ -17,6 +17,7 @@ ctypedef unsigned long long uint64
 cdef extern from *:
     const uint32_t RAFTPAY_SOURCE
     int leading_zeros "__builtin_clzll" (uint64 number) noexcept nogil
+    uint64 swapped "__builtin_bswap64" (uint64 number) noexcept nogil
     void prefetch "__builtin_prefetch" (const void *place) noexcept nogil
 
 cdef enum:
@@ -28,6 +29,7 @@ cdef enum:
     CHECKED_BYTES = 9
     # How many fingerprints ahead the filter is loaded.
     AHEAD = 16
+    COLUMNS_MAX = 64
     # Bits of a transfer's flags (ledger/transfers.py).
     PENDING = 2
     POST = 4
@@ -183,6 +185,73 @@ def replay(
                 balances[2 * side + 1, account] = <uint64>balances[2 * side + 1, account] + posted
                 for place in range(4):
                     after[4 * side + place, row] = balances[place, account]
+
+
+cdef inline uint8_t *_put_tagged(uint8_t *to, uint8_t tag, uint64 number, int width) noexcept nogil:
+    """Writes the tag, then the lowest `width` bytes of the number, big-endian. Needs room for 9 bytes."""
+    number = swapped(number << 64 - 8 * width)
+    to[0] = tag
+    memcpy(to + 1, &number, 8)
+    return to + 1 + width
+
+
+cdef inline uint8_t *_put_number(uint8_t *to, int64 number) noexcept nogil:
+    """Writes the shortest form that msgpack has for the number."""
+    if -32 <= number < 128:
+        to[0] = <uint8_t>number
+        return to + 1
+    cdef uint64 bits = number if number > 0 else <uint64>~number << 1
+    cdef int log2 = (bits > 0xFF) + (bits > 0xFFFF) + (bits >> 32 > 0)
+    return _put_tagged(to, (0xCC if number > 0 else 0xD0) + log2, number, 1 << log2)
+
+
+cdef inline uint8_t *_put_text(uint8_t *to, const char *text, int64 size) noexcept nogil:
+    cdef int log2 = (size > 0xFF) + (size > 0xFFFF)
+    to[0] = <uint8_t>(0xA0 | size)
+    to = to + 1 if size < 32 else _put_tagged(to, 0xD9 + log2, size, 1 << log2)
+    memcpy(to, text, size)
+    return to + size
+
+
+def packed_rows(tuple columns not None, array places not None):
+    """As ledger.image._packed_rows. columns: arrays of numbers, or Texts. places: ascending."""
+    cdef Py_ssize_t count = len(columns), size = 3 * len(places) + 9, at, place, last = -1, start, column
+    cdef const char *data[COLUMNS_MAX]
+    cdef const int64 *ends[COLUMNS_MAX]
+    cdef int[COLUMNS_MAX] widths  # 0 for texts
+    cdef list held = []
+    assert count <= COLUMNS_MAX and places.typecode == "q"
+    for at in range(len(places)):
+        assert places.data.as_longlongs[at] > last
+        last = places.data.as_longlongs[at]
+    for column, cells in enumerate(columns):
+        assert last < len(cells)
+        size += 9 * len(places)
+        if isinstance(cells, array):
+            assert cells.typecode in "Hiq"
+            data[column], widths[column] = (<array>cells).data.as_chars, cells.itemsize
+        else:
+            held += (cells.utf8(), cells.ends())
+            data[column], widths[column] = <bytes?>held[len(held) - 2], 0
+            ends[column] = (<array?>held[len(held) - 1]).data.as_longlongs
+            size += len(held[len(held) - 2])
+    cdef bytearray packed = bytearray(size)
+    cdef uint8_t *to = <uint8_t *>PyByteArray_AS_STRING(packed)
+    for at in range(len(places)):
+        place, to[0] = places.data.as_longlongs[at], <uint8_t>(0x90 | count)
+        to = to + 1 if count < 16 else _put_tagged(to, 0xDC, count, 2)
+        for column in range(count):
+            if widths[column] == 8:
+                to = _put_number(to, (<const int64 *>data[column])[place])
+            elif widths[column] == 4:
+                to = _put_number(to, (<const int *>data[column])[place])
+            elif widths[column] == 2:
+                to = _put_number(to, (<const uint16_t *>data[column])[place])
+            else:
+                start = ends[column][place - 1] if place else 0
+                to = _put_text(to, data[column] + start, ends[column][place] - start)
+    PyByteArray_Resize(packed, to - <uint8_t *>PyByteArray_AS_STRING(packed))
+    return packed
 
 
 cdef inline uint64 _bits(uint64 fingerprint) noexcept nogil:
