@@ -23,7 +23,7 @@ export PYTHONDONTWRITEBYTECODE =
 	touch $@
 
 # Without a C compiler this is a warning: the ledger then runs as Python.
-.venv/compiled: .venv/installed hatch_build.py $(wildcard raftpay/native/*.pyx)
+.venv/compiled: .venv/installed hatch_build.py $(wildcard raftpay/native/*.pyx raftpay/native/*.pxi)
 	$(BIN)/python hatch_build.py
 	touch $@
 

@@ -54,12 +54,13 @@ def build(root: Path) -> list[Path]:
 
 
 def compiled(source: Path) -> Path | None:
-    """Compiles a module unless it is newer than its source. Returns None, after a warning, if that is impossible.
+    """Compiles a module unless it is newer than its sources. Returns None, after a warning, if that is impossible.
 
-    CFLAGS in the environment are added to the compiler's.
+    NAME.pyx includes NAME_*.pxi. CFLAGS in the environment are added to the compiler's.
     """
     module = source.with_suffix(sysconfig.get_config_var("EXT_SUFFIX"))
-    if module.exists() and module.stat().st_mtime > source.stat().st_mtime:
+    sources = [source, *sorted(source.parent.glob(f"{source.stem}_*.pxi"))]
+    if module.exists() and all(module.stat().st_mtime > path.stat().st_mtime for path in sources):
         return module
     with tempfile.TemporaryDirectory(dir=source.parent) as folder:
         translated, made = Path(folder, "module.c"), Path(folder, module.name)
@@ -67,7 +68,8 @@ def compiled(source: Path) -> Path | None:
         compiler = [word for word in shlex.split(sysconfig.get_config_var("LDSHARED")) if "-rpath," not in word]
         # NDEBUG removes the asserts in Python's C headers, not ours.
         flags = ["-O3", "-fPIC", "-DNDEBUG", "-I", sysconfig.get_path("include")]
-        flags += [f"-DRAFTPAY_SOURCE={crc32(source.read_bytes())}", *shlex.split(os.environ.get("CFLAGS", ""))]
+        crc = crc32(b"".join(path.read_bytes() for path in sources))
+        flags += [f"-DRAFTPAY_SOURCE={crc}", *shlex.split(os.environ.get("CFLAGS", ""))]
         try:
             for command in (
                 [sys.executable, "-m", "cython", "-3", str(source), "-o", str(translated)],

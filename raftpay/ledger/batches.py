@@ -55,8 +55,13 @@ class Creator(Protocol[EventIn]):
 
 def create_batch(creator: Creator[EventT], events: Sequence[EventT], time: int) -> list[int]:
     """Tries all events in order; event i has time + i. Returns one result number per event."""
-    results: list[int] = []
     is_import = bool(events) and bool(events[0].flags & creator.imported_flag)
+    return create_events(creator, events, time, is_import=is_import)
+
+
+def create_events(creator: Creator[EventT], events: Sequence[EventT], time: int, *, is_import: bool) -> list[int]:
+    """The same for a part of a batch that cuts no chain. is_import: whether the batch begins with an imported event."""
+    results: list[int] = []
     first, end = 0, len(events)
     while first < end:
         event = events[first]

@@ -1,8 +1,9 @@
-"""The books: all tables of the ledger, and the only code that moves balances.
+"""The books: all tables of the ledger, and the only Python code that moves balances.
 
 `enter` runs after every check has passed. `take_back_to` is its exact inverse, in reverse order: the movements
 themselves are the undo log of a chain. Neither refuses anything. create_transfers.py, create_accounts.py and the sweep
-decide, then call this; history.py, queries.py and digest.py read the tables.
+decide, then call this; history.py, queries.py and digest.py read the tables. The compiled path does the same to
+the same tables (native/applying_books.pxi).
 """
 
 from typing import Final
@@ -10,20 +11,10 @@ from typing import Final
 from raftpay.ledger.accounts import CLOSED, Accounts
 from raftpay.ledger.histories import Histories
 from raftpay.ledger.movements import Movements
-from raftpay.ledger.pendings import EXPIRED, EXPIRIES_PER_COMMAND_MAX, POSTED, VOIDED, Pendings, expiry_of
+from raftpay.ledger.pendings import EXPIRED, EXPIRIES_PER_COMMAND_MAX, POSTED, VOIDED, Pendings
 from raftpay.ledger.sealed import Movement
 from raftpay.ledger.totals import Totals
-from raftpay.ledger.transfers import (
-    EXPIRY,
-    KINDS,
-    NO_LINK,
-    PENDING,
-    POST,
-    REVERSAL,
-    VOID,
-    Target,
-    balance_change,
-)
+from raftpay.ledger.transfers import EXPIRY, KINDS, NO_LINK, PENDING, POST, REVERSAL, VOID, balance_change
 from raftpay.ledger.types import Access, Account, Transfer, TransferFlag
 
 CLOSING_DEBIT: Final = int(TransferFlag.CLOSING_DEBIT)
@@ -41,8 +32,7 @@ class Books:
     access: by name, also those whose access was taken back.
     failed_ids: ids of transfers refused because of the state at that moment: those of the blocks in memory, and older
         ones recalled for the current command.
-    volume: the sum of all amounts ever entered. No balance, and no sum of pending and posted on one side of an account,
-        can exceed it: while volume + amount fits, nothing can overflow.
+    volume: the sum of all amounts ever entered. Images have it.
     """
 
     __slots__ = ("access", "accounts", "failed_ids", "histories", "pendings", "totals", "transfers", "volume")
@@ -81,7 +71,7 @@ class Books:
         amount: int,
         timestamp: int,
         code: int,
-        target: Target | Movement | None = None,
+        target: Movement | None = None,
     ) -> None:
         """Enters a transfer that has passed all checks, or an expiry. Cannot fail.
 
@@ -122,6 +112,7 @@ class Books:
         block.links.append(link)
         block.target_amounts.append(target_amount)
         block.timeouts.append(event.timeout_s)
+        block.pad()
         self.volume += amount
         if flags & CLOSING:
             self._set_closed(flags, debit, credit, is_closed=True)
@@ -129,9 +120,7 @@ class Books:
             self._set_closed(target.flags, debit, credit, is_closed=False)
         self.histories.add(row, debit=debit, credit=credit)
 
-    def _note_kind(
-        self, row: int, event: Transfer, amount: int, timestamp: int, target: Target | Movement | None
-    ) -> int:
+    def _note_kind(self, row: int, event: Transfer, amount: int, timestamp: int, target: Movement | None) -> int:
         """Applies the effects on other transfers. Returns the link of the new row."""
         flags, transfers = event.flags, self.transfers
         if flags & PENDING:
@@ -143,8 +132,7 @@ class Books:
         else:
             status = POSTED if flags & POST else VOIDED if flags & VOID else EXPIRED
             self.pendings.end(target.link, status)
-            if transfers.remains:
-                transfers.ended.append(target.link)
+            transfers.note_ended(target, 1)
         return target.row
 
     def _move(self, debit: int, credit: int, change: tuple[int, int]) -> None:
@@ -182,7 +170,7 @@ class Books:
         self._move(debit, credit, (-pending, -posted))
         self.volume -= movement.amount
         if flags & PENDING:
-            self.pendings.take_back_open()
+            self.pendings.take_back_open(movement)
         elif flags & REVERSAL:
             transfers.reversed_amounts.add(movement.link, -movement.amount)
         elif flags & (POST | VOID):
@@ -192,17 +180,18 @@ class Books:
     def _take_back_settlement(self, settlement: Movement) -> None:
         target = self.transfers.find(settlement.target_id)
         assert target is not None, "its target was found in this command"
-        self.pendings.take_back_end(target.link, expiry_of(target))
+        self.pendings.take_back_end(target.link)
+        self.transfers.note_ended(target, -1)
         if settlement.flags & VOID:
             self._set_closed(target.flags, target.debit, target.credit, is_closed=True)
 
     def release_due(self, time: int) -> None:
         """The sweep: expires what is due at `time`, oldest expiry first, up to a fixed number per command."""
         for _ in range(EXPIRIES_PER_COMMAND_MAX):
-            slot = self.pendings.next_due(time)
-            if slot is None:
+            first = self.pendings.deadlines.first()
+            if first is None or first[0] > time:
                 return
-            pending = self.transfers.open_pending(slot)
+            pending = self.transfers.open_pending(first[1])
             self.enter(
                 _EXPIRY_EVENT,
                 debit=pending.debit,

@@ -2,7 +2,8 @@
 
 There are three kinds of transfer, each with its own sequence of checks: a movement between two named accounts
 (ordinary, pending, balancing), the settlement of a pending transfer (post, void), and a reversal. batches.py calls
-`create` for each event after its own checks of chains and imports; plain_transfers.py calls `check_accounts`.
+`create` for each event after its own checks of chains and imports. These are the rules: the compiled path
+(native/applying_rules.pxi) repeats the common ones, and asks here about all others.
 
 A logged command keeps its meaning for ever, so version 1 commands follow the version 1 rules:
 1. a post, void or reversal does not inherit its target's reference, and a reversal does not inherit its code;
@@ -18,10 +19,10 @@ from msgspec import structs
 from raftpay.ledger.accounts import CLOSED, FROZEN, LIMITS_CREDITS, LIMITS_DEBITS
 from raftpay.ledger.books import CLOSING, IMPORTED, Books
 from raftpay.ledger.forms import is_amount, is_code, is_id, is_reference
-from raftpay.ledger.pendings import EXPIRED, NANOSECONDS, POSTED, VOIDED
+from raftpay.ledger.pendings import EXPIRED, NANOSECONDS, POSTED, VOIDED, expiry_of
 from raftpay.ledger.results import CreateTransferResult, Result, ResultClass
 from raftpay.ledger.sealed import Movement
-from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID, Target
+from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import AMOUNT_MAX, COMMAND_VERSION, TIME_MAX, Transfer, TransferFlag
 
 CREATED: Final = CreateTransferResult.CREATED
@@ -119,18 +120,8 @@ class TransferCreator:
 
     def record(self, event: Transfer, result: Result) -> None:
         """Spends the id of a transfer that was refused because of the state at that moment."""
-        self._record(event.id, result)
-
-    def _record(self, transfer_id: str, result: Result) -> None:
         if (RECORDED if self.version > 1 else _RECORDED_1)[result]:
-            self._books.record_failure(transfer_id)
-
-    def refuse(self, transfer_id: str, debit: int, credit: int, amount: int) -> int:
-        """Says why the two accounts cannot take an ordinary transfer now, and records it."""
-        result = self.check_accounts(debit, credit, amount)
-        assert result, f"transfer {transfer_id} was refused without a reason"
-        self._record(transfer_id, result)
-        return int(result)
+            self._books.record_failure(event.id)
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         """Enters the transfer, or returns why not. time: the event's, nanoseconds."""
@@ -197,7 +188,7 @@ class TransferCreator:
             return bool(event.flags & _TARGETED) and found.amount == found.target_amount
         return found.amount <= event.amount if event.flags & _BALANCING else found.amount == event.amount
 
-    def _filled_in(self, event: Transfer, target: Target | Movement) -> tuple[str, int]:
+    def _filled_in(self, event: Transfer, target: Movement) -> tuple[str, int]:
         """Reference and code of a post, void or reversal: its own, or else its target's."""
         if self.version == 1:
             return event.reference, event.code or (0 if event.flags & REVERSAL else target.code)
@@ -267,7 +258,7 @@ class TransferCreator:
 
     def _settle(self, event: Transfer, time: int) -> CreateTransferResult:
         transfers = self._transfers
-        target = transfers.find_target(event.target_id)
+        target = transfers.find(event.target_id)
         if target is None:
             return CreateTransferResult.PENDING_TRANSFER_NOT_FOUND
         result = self._check_matches_pending(event, target)
@@ -279,7 +270,7 @@ class TransferCreator:
             return CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT
         if event.flags & VOID and amount < reserved:
             return CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT
-        result = self._check_still_pending(target.link, time)
+        result = self._check_still_pending(target, time)
         if result:
             return result
         if event.flags & IMPORTED and self._regresses(event):
@@ -291,7 +282,7 @@ class TransferCreator:
         self._enter(event, time, debit=target.debit, credit=target.credit, amount=amount, target=target)
         return CREATED
 
-    def _check_matches_pending(self, event: Transfer, target: Target | Movement) -> CreateTransferResult:
+    def _check_matches_pending(self, event: Transfer, target: Movement) -> CreateTransferResult:
         accounts = self._accounts
         if not target.flags & PENDING:
             return CreateTransferResult.PENDING_TRANSFER_NOT_PENDING
@@ -305,14 +296,13 @@ class TransferCreator:
             return CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_CODE
         return CREATED
 
-    def _check_still_pending(self, slot: int, time: int) -> CreateTransferResult:
-        pendings = self._books.pendings
-        status, expires_at = pendings.status(slot), pendings.expiry(slot)
+    def _check_still_pending(self, target: Movement, time: int) -> CreateTransferResult:
+        status = self._books.pendings.status(target.link)
         if status == POSTED:
             return CreateTransferResult.PENDING_TRANSFER_ALREADY_POSTED
         if status == VOIDED:
             return CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED
-        if status == EXPIRED or 0 < expires_at <= time:
+        if status == EXPIRED or 0 < expiry_of(target) <= time:
             return CreateTransferResult.PENDING_TRANSFER_EXPIRED
         return CREATED
 
@@ -320,7 +310,7 @@ class TransferCreator:
 
     def _reverse(self, event: Transfer, time: int) -> CreateTransferResult:
         transfers = self._transfers
-        target = transfers.find_target(event.target_id)
+        target = transfers.find(event.target_id)
         if target is None:
             return CreateTransferResult.REVERSED_TRANSFER_NOT_FOUND
         # The money goes back, so the credited account is debited.
@@ -344,10 +334,6 @@ class TransferCreator:
         return CREATED
 
     # Checks that all kinds share.
-
-    def check_accounts(self, debit: int, credit: int, amount: int) -> CreateTransferResult:
-        """Whether the two accounts can take an ordinary transfer now."""
-        return self._check_open(debit, credit) or self._check_room(debit, credit, amount, 0, 0)
 
     def _check_open(self, debit: int, credit: int) -> CreateTransferResult:
         of_debit, of_credit = self._accounts.guards[debit], self._accounts.guards[credit]
@@ -393,16 +379,7 @@ class TransferCreator:
             return CreateTransferResult.OVERFLOWS_DEBITS
         return CreateTransferResult.OVERFLOWS_CREDITS
 
-    def _enter(
-        self,
-        event: Transfer,
-        time: int,
-        *,
-        debit: int,
-        credit: int,
-        amount: int,
-        target: Target | Movement,
-    ) -> None:
+    def _enter(self, event: Transfer, time: int, *, debit: int, credit: int, amount: int, target: Movement) -> None:
         """Enters a settlement or reversal that has passed all checks. Must succeed."""
         reference, code = self._filled_in(event, target)
         if reference != event.reference:

@@ -7,7 +7,7 @@ depends on where the base is. queries.py calls this; ledger.py calls `recall` be
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec import structs
 
@@ -23,9 +23,6 @@ from raftpay.ledger.sealed import (
 )
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import Command, CreateTransfers
-
-if TYPE_CHECKING:
-    from raftpay.native.plain import PlainCommand
 
 _id_of: Final = attrgetter("id")
 _target_id_of: Final = attrgetter("target_id")
@@ -68,16 +65,16 @@ class History:
 
     # By id.
 
-    def recall(self, command: "Command | PlainCommand") -> Slices[None]:
-        """Loads sealed rows for this command's ids, and forgets those of the command before. No command may be applied
-        between two slices.
+    def recall(self, ids: Sequence[str]) -> Slices[None]:
+        """Loads sealed rows for the next command's ids, and forgets those of the command before. No command may be
+        applied between two slices.
         """
         books, transfers = self._books, self._books.transfers
         for id_ in self._recalled:
             transfers.recalled.pop(id_, None)
             books.failed_ids.pop(id_, None)
         self._recalled = {}
-        self._recalled = yield from self._find_forgotten(_ids_named_by(command))
+        self._recalled = yield from self._find_forgotten(ids)
         for id_, found in self._recalled.items():
             if isinstance(found, Movement):
                 transfers.recalled[id_] = found
@@ -88,10 +85,10 @@ class History:
         """The transfer of each id, or None. All answers are as of the last slice."""
         transfers = self._books.transfers
         older: dict[str, Movement | FailedId] = {}
-        dropped = 0
-        while dropped < transfers.dropped_blocks:
-            # Blocks dropped during a read are searched in the next round.
-            dropped = transfers.dropped_blocks
+        losses = 0
+        while losses < transfers.dropped_blocks + transfers.remains.shrinks:
+            # Rows that leave memory during a read are searched in the next round.
+            losses = transfers.dropped_blocks + transfers.remains.shrinks
             older |= yield from self._find_forgotten([id_ for id_ in ids if id_ and id_ not in older])
         sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, Movement)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
@@ -197,10 +194,8 @@ class History:
         return (yield from self._sealed.last_account_row(account, last=base, time=time))
 
 
-def _ids_named_by(command: "Command | PlainCommand") -> Sequence[str]:
+def ids_named_by(command: Command) -> Sequence[str]:
     """The ids and targets of its transfers."""
-    if not isinstance(command, Command):
-        return command.ids
     batches = [request.events for request in command.requests if isinstance(request, CreateTransfers)]
     events = list(chain.from_iterable(batches))
     return list(filter(None, chain(map(_id_of, events), map(_target_id_of, events))))

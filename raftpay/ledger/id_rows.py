@@ -1,15 +1,11 @@
 """Which row has the transfer with an id: a dict, or the compiled table that takes its place."""
 
+from array import array
 from collections import deque
 from collections.abc import Callable, Iterator, MutableMapping
-from itertools import compress
-from typing import Final
 
 from raftpay import native
 from raftpay.ledger.transfers import Block
-
-# Maps 0 to 1 and 1 to 0.
-_INVERTED: Final = bytes((1, 0)) + bytes(range(2, 256))
 
 if native.IS_COMPILED:
 
@@ -27,13 +23,19 @@ def id_rows(id_of: Callable[[int], str]) -> MutableMapping[str, int]:
     return _CompiledRows(id_of) if native.IS_COMPILED else {}
 
 
-def forget(rows: MutableMapping[str, int], block: Block, is_kept: bytearray | None) -> None:
-    """Removes the ids of the block. is_kept: a 1 for each row that stays; None if none does."""
+def rows_of(block: Block) -> "array[int]":
+    """The number of each of its rows."""
+    if native.IS_COMPILED:
+        return native.applying.row_numbers(block.first, block.end)
+    return array("q", range(block.first, block.end))
+
+
+def forget(rows: MutableMapping[str, int], ids: list[str], numbers: "array[int]") -> None:
+    """Removes a column of ids. numbers: their rows."""
     if native.IS_COMPILED and isinstance(rows, native.IdRows):
-        rows.forget(block.ids, block.first, is_kept)
-        return
-    ids = block.ids if is_kept is None else compress(block.ids, is_kept.translate(_INVERTED))
-    deque(map(rows.__delitem__, filter(None, ids)), maxlen=0)
+        rows.forget(ids, numbers)
+    else:
+        deque(map(rows.__delitem__, filter(None, ids)), maxlen=0)
 
 
 def remember(rows: MutableMapping[str, int], block: Block) -> int:

@@ -1,7 +1,7 @@
 """Commands as they are in the log: a version byte, then the msgpack of a `Command`.
 
-Most commands only create ordinary transfers. Where compiled code is available, such a command stays as it is
-(`PlainCommand`), and is decoded only if the ledger finds that it needs more than that.
+Most commands only create transfers. Where compiled code is available, such a command stays as it is
+(`TransferCommand`): only its rare transfers are ever decoded.
 """
 
 from typing import TYPE_CHECKING, Final
@@ -9,27 +9,41 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from raftpay import native
-from raftpay.ledger.types import Command
+from raftpay.ledger.types import Command, CreateTransfers, Transfer
 
 if TYPE_CHECKING:
-    from raftpay.native.plain import PlainCommand
+    from raftpay.native.applying import TransferCommand
 
 _decoder: Final = msgspec.msgpack.Decoder(Command)
+_decode_transfers: Final = msgspec.msgpack.Decoder(list[Transfer]).decode
 
 
-def read_command(payload: bytes) -> "Command | PlainCommand":
+def read_command(payload: bytes) -> "Command | TransferCommand":
     """The command of a log entry. Raises ValueError or RecursionError if it cannot be decoded."""
-    return (native.PlainCommand.read(payload) if native.IS_COMPILED else None) or decode_command(payload)
+    compiled = native.applying.TransferCommand.read(payload, _decode_transfers) if native.IS_COMPILED else None
+    return compiled or _decoder.decode(memoryview(payload)[1:])
+
+
+def try_compile(request: CreateTransfers, time: int) -> "TransferCommand | None":
+    """A decoded request as a command of its own for compiled code, if there is any and a log could hold the request."""
+    if not native.IS_COMPILED:
+        return None
+    try:
+        payload = b"\0" + msgspec.msgpack.encode(Command(time, [request]))
+    except (OverflowError, UnicodeEncodeError):
+        return None
+    return native.applying.TransferCommand.read(payload, _decode_transfers)
+
+
+def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:
+    """Of a msgpack array: how many it has, all their flags together, and the flags of the last one.
+
+    A count above 0 means that it can be decoded and that no field exceeds its limit. 0 means nothing: decode it to see.
+    It is always 0 without compiled code.
+    """
+    return native.applying.scan_transfers(transfers) if native.IS_COMPILED else (0, 0, 0)
 
 
 def count_plain(transfers: bytes | memoryview) -> int:
-    """How many a msgpack array has, if it is known without decoding them that all are well formed and have no flags.
-
-    Otherwise 0, as always without compiled code.
-    """
-    return native.plain.count_plain(transfers) if native.IS_COMPILED else 0
-
-
-def decode_command(payload: bytes) -> Command:
-    """The same, decoded in any case."""
-    return _decoder.decode(memoryview(payload)[1:])
+    count, flags, _ = scan_transfers(transfers)
+    return 0 if flags else count

@@ -12,7 +12,7 @@ from raftpay.ledger.id_rows import id_rows
 from raftpay.ledger.remains import Remains
 from raftpay.ledger.reversed_amounts import ReversedAmounts
 from raftpay.ledger.sealed import Movement
-from raftpay.ledger.transfers import PENDING, Block, Target
+from raftpay.ledger.transfers import PENDING, Block
 
 
 class _Ids:
@@ -36,15 +36,14 @@ class Movements:
     """All movements in memory in the order of their entry, and what is still known of older ones.
 
     blocks: at least one; blocks[0] is the oldest.
+    firsts, first_slots: the first row and the first slot of each block.
     open: the last block, the one that grows.
     dropped_blocks: how many blocks there were before blocks[0].
     first_number: the first number of rows, slots and failed ids, see WindowSizes.
     base: rows below it are no longer read here, though their block may still be in memory. Every balance and history in
         memory covers rows from the base on. base_segment: the number of segments below it.
     rows: id -> row, only for transfers in blocks and remains.
-    remains: the open pending transfers of dropped blocks.
-    ended: slots of pending transfers that ended since remains was last cleaned up. Filled only while there are remains;
-        a few may have been rolled back.
+    remains: the open pending transfers of dropped blocks, and some that have ended since.
     recalled: id -> transfer of a dropped block that the current command names.
     reversed_amounts: how much of each row its reversals have sent back in total. Covers all rows, dropped ones
         included.
@@ -56,15 +55,14 @@ class Movements:
     """
 
     __slots__ = (
-        "_first_slots",
-        "_firsts",
         "base",
         "base_segment",
         "blocks",
         "dropped_blocks",
-        "ended",
         "expiries",
         "first_number",
+        "first_slots",
+        "firsts",
         "is_overtaken",
         "last_expiry_at",
         "last_timestamp",
@@ -77,15 +75,14 @@ class Movements:
 
     def __init__(self, first_number: int) -> None:
         ids = _Ids()
-        self.blocks, self._firsts, self.remains = ids.blocks, ids.firsts, ids.remains
-        self._first_slots: list[int] = []
+        self.blocks, self.firsts, self.remains = ids.blocks, ids.firsts, ids.remains
+        self.first_slots: list[int] = []
         self.begin_with([Block(first_number, first_number, first_number)], dropped_blocks=0)
         self.first_number = first_number
         self.base = first_number
         self.base_segment = 0
         self.rows = id_rows(ids.of_row)
         self.recalled: dict[str, Movement] = {}
-        self.ended: list[int] = []
         self.reversed_amounts = ReversedAmounts()
         self.expiries = 0
         self.last_timestamp = 0
@@ -94,7 +91,7 @@ class Movements:
 
     def begin_with(self, blocks: Iterable[Block], *, dropped_blocks: int) -> None:
         """Replaces the blocks."""
-        for column in (self.blocks, self._firsts, self._first_slots):
+        for column in (self.blocks, self.firsts, self.first_slots):
             column.clear()
         self.dropped_blocks = dropped_blocks
         for block in blocks:
@@ -111,26 +108,26 @@ class Movements:
 
     def add_block(self, block: Block) -> None:
         self.blocks.append(block)
-        self._firsts.append(block.first)
-        self._first_slots.append(block.first_slot)
+        self.firsts.append(block.first)
+        self.first_slots.append(block.first_slot)
         self.open = block
 
     def take_first_block(self) -> Block:
         """Removes the oldest block, but nothing else that is known of its rows."""
         assert len(self.blocks) > 1, "the open block stays"
         self.dropped_blocks += 1
-        del self._firsts[0], self._first_slots[0]
+        del self.firsts[0], self.first_slots[0]
         return self.blocks.pop(0)
 
     def block_of(self, row: int) -> Block:
         """The block of a row that is not below the first block."""
         if row >= self.open.first:
             return self.open
-        return self.blocks[bisect_right(self._firsts, row) - 1]
+        return self.blocks[bisect_right(self.firsts, row) - 1]
 
     def movement(self, row: int) -> Movement:
         """The row, which must be in memory."""
-        if row < self._firsts[0]:
+        if row < self.firsts[0]:
             return self.remains.of_row(row)
         block = self.block_of(row)
         return block.movement(row - block.first)
@@ -140,21 +137,16 @@ class Movements:
         row = self.rows.get(transfer_id)
         return self.recalled.get(transfer_id) if row is None else self.movement(row)
 
-    def find_target(self, transfer_id: str) -> Target | Movement | None:
-        """The same, but only the fields that a target needs."""
-        row = self.rows.get(transfer_id)
-        if row is None:
-            return self.recalled.get(transfer_id)
-        if row < self._firsts[0]:
-            return self.remains.of_row(row)
-        block = self.open if row >= self.open.first else self.block_of(row)
-        return block.target(row - block.first)
+    def note_ended(self, pending: Movement, count: int) -> None:
+        """count: 1 when the pending transfer has ended, -1 when that is rolled back."""
+        if pending.row < self.firsts[0]:
+            self.remains.note_ended(pending.link, count)
 
     def open_pending(self, slot: int) -> Movement:
         """The open pending transfer of the slot."""
-        if slot < self._first_slots[0]:
+        if slot < self.first_slots[0]:
             return self.remains.of_slot(slot)
-        block = self.blocks[bisect_right(self._first_slots, slot) - 1]
+        block = self.blocks[bisect_right(self.first_slots, slot) - 1]
         return self.movement(block.pending_rows[slot - block.first_slot])
 
     def places(self, rows: Iterable[int]) -> Iterator[tuple[Block, int]]:

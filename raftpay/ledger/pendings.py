@@ -7,8 +7,10 @@ from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final
 
+from raftpay import native
 from raftpay.ledger.records import PendingStatus
-from raftpay.ledger.sealed import Movement
+from raftpay.ledger.row import Cells, Movement
+from raftpay.ledger.transfers import PENDING
 
 EXPIRIES_PER_COMMAND_MAX: Final = 1000
 NANOSECONDS: Final = 10**9
@@ -19,9 +21,6 @@ VOIDED: Final = 2
 EXPIRED: Final = 3
 STATUS_NAMES: Final[tuple[PendingStatus, ...]] = ("pending", "posted", "voided", "expired")
 
-# Enough for 2.8 * 10^14 pending transfers.
-_SLOT_BITS: Final = 48
-_SLOT_MASK: Final = 2**_SLOT_BITS - 1
 # Ended transfers stay in the queue until they surface. It is rebuilt when it exceeds twice the open ones by this many.
 _STALE_SLACK: Final = 1024
 
@@ -29,6 +28,49 @@ _STALE_SLACK: Final = 1024
 def expiry_of(pending: Movement) -> int:
     """When the pending transfer expires, in nanoseconds; 0 means never."""
     return pending.timestamp + pending.timeout_s * NANOSECONDS if pending.timeout_s else 0
+
+
+class Deadlines:
+    """When pending transfers expire: a heap of (nanoseconds, slot). Ended ones stay in it until they surface.
+
+    statuses, first_slot: those of Pendings.
+    """
+
+    def __init__(self, statuses: "array[int]", first_slot: int) -> None:
+        self._statuses, self._first_slot = statuses, first_slot
+        self._heap: list[tuple[int, int]] = []
+
+    def __len__(self) -> int:
+        return len(self._heap)
+
+    def add(self, at: int, slot: int) -> None:
+        heappush(self._heap, (at, slot))
+
+    def take_back(self, slot: int) -> None:
+        """Undoes the last add, which was of this slot: it lies on the way from the last place to the top."""
+        heap = self._heap
+        moved, place = heap.pop(), len(heap)
+        while moved[1] != slot:
+            assert place
+            place = (place - 1) // 2
+            moved, heap[place] = heap[place], moved
+
+    def first(self) -> tuple[int, int] | None:
+        """The open slot to expire next, and when. Never called while a chain is open: it drops ended ones."""
+        while self._heap and not self._is_open(self._heap[0]):
+            heappop(self._heap)
+        return self._heap[0] if self._heap else None
+
+    def due(self, time: int) -> list[tuple[int, int]]:
+        """All open slots that are due at `time`, the earliest first."""
+        return sorted(entry for entry in self._heap if entry[0] <= time and self._is_open(entry))
+
+    def drop_ended(self) -> None:
+        self._heap = list(filter(self._is_open, self._heap))
+        heapify(self._heap)
+
+    def _is_open(self, entry: tuple[int, int]) -> bool:
+        return self._statuses[entry[1] - self._first_slot] == PENDING_OPEN
 
 
 class Pendings:
@@ -39,19 +81,16 @@ class Pendings:
 
     statuses: PENDING_OPEN, POSTED, VOIDED or EXPIRED for each slot. Changes once, from PENDING_OPEN.
     open_count: how many are PENDING_OPEN.
-    _expiries: slot -> when it expires, nanoseconds; only open slots that can expire.
-    _queue: a heap of expires_at << 48 | slot. Has every open slot that can expire, and possibly stale entries (ended,
-        or rolled back with their chain): see _is_due_entry.
+    deadlines: has every open slot that can expire.
     """
 
-    __slots__ = ("_expiries", "_queue", "first_slot", "open_count", "statuses")
+    __slots__ = ("deadlines", "first_slot", "open_count", "statuses")
 
     def __init__(self, first_slot: int) -> None:
         self.first_slot = first_slot
         self.statuses = array("B")
         self.open_count = 0
-        self._expiries: dict[int, int] = {}
-        self._queue: list[int] = []
+        self.deadlines = (native.applying.Deadlines if native.IS_COMPILED else Deadlines)(self.statuses, first_slot)
 
     def open(self, timestamp: int, timeout_s: int) -> int:
         """Registers another pending transfer. Returns its slot."""
@@ -59,33 +98,26 @@ class Pendings:
         self.statuses.append(PENDING_OPEN)
         self.open_count += 1
         if timeout_s:
-            expires_at = self._expiries[slot] = timestamp + timeout_s * NANOSECONDS
-            heappush(self._queue, expires_at << _SLOT_BITS | slot)
+            self.deadlines.add(timestamp + timeout_s * NANOSECONDS, slot)
         return slot
 
-    def take_back_open(self) -> None:
+    def take_back_open(self, pending: Movement) -> None:
         """Undoes the last open."""
         assert self.statuses.pop() == PENDING_OPEN
-        self._expiries.pop(self.first_slot + len(self.statuses), None)
+        if pending.timeout_s:
+            self.deadlines.take_back(pending.link)
         self.open_count -= 1
 
     def end(self, slot: int, status: int) -> None:
         assert self.is_open(slot)
         self.statuses[slot - self.first_slot] = status
-        self._expiries.pop(slot, None)
         self.open_count -= 1
 
-    def take_back_end(self, slot: int, expires_at: int) -> None:
-        """Undoes an end by post or void. The queue still has the slot: nothing is popped while a chain is open."""
+    def take_back_end(self, slot: int) -> None:
+        """Undoes an end by post or void. Its deadline is still there: none is dropped while a chain is open."""
         assert self.status(slot) in (POSTED, VOIDED)
         self.statuses[slot - self.first_slot] = PENDING_OPEN
-        if expires_at:
-            self._expiries[slot] = expires_at
         self.open_count += 1
-
-    def expiry(self, slot: int) -> int:
-        """When the open slot expires, in nanoseconds; 0 means never, or that it has ended."""
-        return self._expiries.get(slot, 0)
 
     def status(self, slot: int) -> int:
         return self.statuses[slot - self.first_slot]
@@ -104,36 +136,20 @@ class Pendings:
     def status_name(self, slot: int) -> PendingStatus:
         return STATUS_NAMES[self.status(slot)]
 
-    def next_due(self, time: int) -> int | None:
-        """The slot to expire next if one is due at `time`: the earliest expiry, then the oldest."""
-        expires_at = self.next_expiry()
-        return None if expires_at is None or expires_at > time else self._queue[0] & _SLOT_MASK
-
-    def next_expiry(self) -> int | None:
-        """When the earliest open pending transfer is due, in nanoseconds."""
-        queue = self._queue
-        while queue and not self._is_due_entry(queue[0]):
-            heappop(queue)
-        return queue[0] >> _SLOT_BITS if queue else None
-
-    def due(self, time: int) -> list[int]:
-        """All open slots that are due at `time`, the earliest expiry first."""
-        return [slot for _, slot in sorted((at, slot) for slot, at in self._expiries.items() if at <= time)]
+    def open_among(self, cells: Cells) -> bytearray:
+        """A 1 for each row that is an open pending transfer, else 0."""
+        if native.IS_COMPILED:
+            return native.applying.open_among(cells, self.statuses, self.first_slot)
+        rows = zip(cells.flags, cells.links, strict=True)
+        return bytearray(bool(flags & PENDING) and self.is_open(slot) for flags, slot in rows)
 
     def tidy(self) -> None:
-        """Keeps the queue in proportion to the open slots. Called between commands, never while a chain is open."""
-        if len(self._queue) > 2 * self.open_count + _STALE_SLACK:
-            self._queue = [entry for entry in self._queue if self._is_due_entry(entry)]
-            heapify(self._queue)
+        """Keeps the deadlines in proportion to the open slots. Called between commands."""
+        if len(self.deadlines) > 2 * self.open_count + _STALE_SLACK:
+            self.deadlines.drop_ended()
 
     def requeue(self, expiries: Iterable[tuple[int, int]]) -> None:
-        """Rebuilds open_count and queue from the statuses. expiries: the open slots that can expire, and when."""
+        """Counts the open slots of restored statuses. expiries: the open slots that can expire, and when."""
         self.open_count = self.statuses.count(PENDING_OPEN)
-        self._expiries = dict(expiries)
-        self._queue = [expires_at << _SLOT_BITS | slot for slot, expires_at in self._expiries.items()]
-        heapify(self._queue)
-
-    def _is_due_entry(self, entry: int) -> bool:
-        # A slot number is reused after a chain rolls back. The time tells the two entries apart; if that is equal too,
-        # the second entry finds the slot ended.
-        return self._expiries.get(entry & _SLOT_MASK) == entry >> _SLOT_BITS
+        for slot, expires_at in expiries:
+            self.deadlines.add(expires_at, slot)

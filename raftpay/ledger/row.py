@@ -12,7 +12,7 @@ from array import array
 from collections.abc import Callable, Iterable, Sequence
 from itertools import compress, islice
 from operator import attrgetter
-from typing import Annotated, Any, ClassVar, Final, get_args
+from typing import Annotated, Any, ClassVar, Final, TypeVar, get_args
 
 from msgspec import Struct, structs
 
@@ -25,6 +25,8 @@ UINT16: Final = "H"
 INT64: Final = "q"
 
 FIRST_VERSION: Final = 1
+
+_Cells = TypeVar("_Cells", list[str], "array[int]")
 
 
 class Column(Struct, frozen=True):
@@ -168,12 +170,18 @@ class Cells:
             cells = getattr(self, column.plural)
             cells.extend([column.default] * (len(self.ids) - len(cells)))
 
-    def only(self, selected: Sequence[int]) -> "Cells":
-        """A copy of the rows whose entry in `selected` is 1."""
-        kept = Cells()
-        for source, cells in zip(self.all, kept.all, strict=True):
-            cells.extend(compress(source, selected))
-        return kept
+    def only(self, is_kept: Sequence[int]) -> "Cells":
+        """A copy of the rows whose entry in `is_kept` is 1."""
+        return Cells(selected(cells, is_kept) for cells in self.all)
+
+
+def selected(cells: _Cells, is_kept: Sequence[int]) -> _Cells:
+    """The same for one column."""
+    if native.IS_COMPILED and isinstance(cells, array | native.Texts):
+        return native.applying.selected(cells, bytes(is_kept))
+    kept = cells[:0]
+    kept.extend(compress(cells, is_kept))
+    return kept
 
 
 def joined(parts: Sequence[Cells]) -> Cells:

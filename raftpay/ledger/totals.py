@@ -12,7 +12,7 @@ from raftpay import native
 from raftpay.ledger.accounts import Accounts
 from raftpay.ledger.movements import Movements
 from raftpay.ledger.records import CurrencyTotals
-from raftpay.ledger.transfers import KINDS, Block, balance_change
+from raftpay.ledger.transfers import Block
 
 # Currency -> (pending, posted). Both accounts of a row have the same currency, so debits and credits grow alike.
 Sums = dict[str, tuple[int, int]]
@@ -56,25 +56,18 @@ class Totals:
 
     def _moved(self, block: Block) -> Sums:
         """The changes by the rows of the block."""
-        currencies = self._accounts.currencies
-        pendings = dict.fromkeys(self._accounts.shared_currencies, 0)
-        posteds = pendings.copy()
-        if not block.is_plain:
-            columns = (block.debits, block.flags, block.amounts, block.target_amounts)
-            for debit, flags, amount, reserved in zip(*columns, strict=True):
-                pending, posted = balance_change(flags, amount, reserved) if flags & KINDS else (0, amount)
-                pendings[currencies[debit]] += pending
-                posteds[currencies[debit]] += posted
-        elif len(posteds) == 1:
-            posteds = dict.fromkeys(posteds, _sum_of(block.amounts))
-        else:
-            for currency, amount in zip(map(currencies.__getitem__, block.debits), block.amounts, strict=True):
-                posteds[currency] += amount
-        return {currency: (pending, posteds[currency]) for currency, pending in pendings.items()}
+        names = self._accounts.shared_currencies
+        sums = dict.fromkeys(names, (0, 0))
+        if native.IS_COMPILED:
+            return sums | native.applying.moved(block, self._accounts.currencies, len(names) == 1)
+        for offset, currency in enumerate(map(self._accounts.currencies.__getitem__, block.debits)):
+            pending, posted = block.change(offset)
+            sums[currency] = sums[currency][0] + pending, sums[currency][1] + posted
+        return sums
 
 
 def _sum_of(amounts: "array[int]") -> int:
-    return native.plain.sum_of(amounts) if native.IS_COMPILED else sum(amounts)
+    return native.applying.sum_of(amounts) if native.IS_COMPILED else sum(amounts)
 
 
 def recount(accounts: Accounts) -> list[CurrencyTotals]:

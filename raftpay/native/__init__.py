@@ -1,6 +1,6 @@
 """The compiled part of raftpay, if it has been built. The ledger and the archive use it.
 
-plain.pyx: the path of ordinary transfers, from the log to the columns of the ledger. sealing.pyx: from there to files.
+applying.pyx: the path of transfers, from the log to the columns of the ledger. sealing.pyx: from there to files.
 
 Without them the Python code does the same, several times slower. RAFTPAY_PURE=1 in the environment switches them off.
 """
@@ -11,20 +11,21 @@ from zlib import crc32
 
 
 def is_current(name: str, crc: int) -> bool:
-    """Whether the module of that name was compiled from the source beside it, if that is there.
+    """Whether the module of that name was compiled from the sources beside it, if they are there.
 
     After an update of a checkout, an old module would not fit the new Python code.
     """
     source = Path(__file__).with_name(f"{name}.pyx")
-    return not source.exists() or crc32(source.read_bytes()) == crc
+    sources = [source, *sorted(source.parent.glob(f"{name}_*.pxi"))]
+    return not source.exists() or crc32(b"".join(path.read_bytes() for path in sources)) == crc
 
 
 IS_COMPILED = False
 if not os.environ.get("RAFTPAY_PURE"):
     try:
-        from raftpay.native import plain, sealing
-        from raftpay.native.plain import IdRows, Names, PlainCommand, Texts
+        from raftpay.native import applying, sealing
+        from raftpay.native.applying import IdRows, Names, Texts
     except ImportError:
         pass  # not built, because no compiler was there, or not for this machine
     else:
-        IS_COMPILED = is_current("plain", plain.SOURCE_CRC) and is_current("sealing", sealing.SOURCE_CRC)
+        IS_COMPILED = is_current("applying", applying.SOURCE_CRC) and is_current("sealing", sealing.SOURCE_CRC)

@@ -28,7 +28,7 @@ from raftpay.replica.epochs import Epoch, advance
 from raftpay.storage.state_files import StateFile
 
 if TYPE_CHECKING:
-    from raftpay.native.plain import PlainCommand
+    from raftpay.native.applying import TransferCommand
 
 _DONE: Final = object()
 _SECOND: Final = 10**9
@@ -85,7 +85,7 @@ class Machine:
         # The latest samples, by the index of their entries; in a standby that of the log that it follows.
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
         # The entry being prepared: its index, its command, and the remaining work.
-        self._next: tuple[int, Command | PlainCommand, Slices[None]] | None = None
+        self._next: tuple[int, Command | TransferCommand, Slices[None]] | None = None
 
     def prepare(self, index: int, payload: bytes) -> bool:
         """Do part of the reading that must precede the next entry. Returns True when the entry can be applied in one
@@ -123,7 +123,7 @@ class Machine:
             self.on_applied()
         return results
 
-    def _decode(self, index: int, payload: bytes) -> "Command | PlainCommand":
+    def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":
         if not payload or not COMMAND_VERSION_MIN <= payload[0] <= COMMAND_VERSION:
             found = f"version {payload[0]}" if payload else "no version (it is empty)"
             raise FormatVersionError(

@@ -20,7 +20,7 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.snapshots import SnapshotStore
 
 if TYPE_CHECKING:
-    from raftpay.native.plain import PlainCommand
+    from raftpay.native.applying import TransferCommand
 
 NEXT_COMMAND_VERSION: Final = COMMAND_VERSION + 1
 
@@ -58,7 +58,7 @@ class WatchedMachine(Machine):
 
         return watched
 
-    def _decode(self, index: int, payload: bytes) -> "Command | PlainCommand":
+    def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":
         """The next release has another version byte for the same commands, which this one does not know."""
         is_next = self._life.release > COMMAND_VERSION and payload[0] == NEXT_COMMAND_VERSION
         return super()._decode(index, bytes((COMMAND_VERSION,)) + payload[1:] if is_next else payload)

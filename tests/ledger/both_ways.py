@@ -1,7 +1,7 @@
 """Compares the compiled ledger with the Python one, command by command: answers, digests, images, pages, sealed files.
 
 Each runs in a process of its own and makes the same random commands from a seed: everyday batches of hundreds of
-transfers with a few odd ones among them, anything at all from CommandMaker, and damaged log entries.
+transfers of all kinds with a few odd ones among them, anything at all from CommandMaker, and damaged log entries.
 Run it for as long as you like: python -m tests.ledger.both_ways --for 600
 """
 
@@ -11,11 +11,14 @@ import secrets
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterator
 from hashlib import sha256
 from random import Random
+from typing import TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
 from raftpay import native
 from raftpay.archive.chain import about, manifest_of
@@ -31,18 +34,31 @@ from raftpay.ledger import (
     AccountQuery,
     Command,
     CreateAccounts,
+    CreateTransferResult,
     CreateTransfers,
     Ledger,
     Transfer,
+    TransferFlag,
 )
 from raftpay.ledger.logged import read_command
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.ledger.window import WindowSizes
-from tests.ledger.random_commands import CommandMaker
+from tests.ledger.random_commands import (
+    BALANCING,
+    CLOSING,
+    IMPORTED,
+    LINKED,
+    PENDING,
+    POST,
+    REVERSAL,
+    VOID,
+    CommandMaker,
+)
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 COMMANDS = 120
+COMPILED_SHARE_MIN = 0.9
 SIZES = ((1, 1), (8, 30), (512, 3000), (4096, 20_000))
 FIRST_NUMBERS = (0, 0, 2**31 - 1000, 2**32 - 1000)
 LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
@@ -50,10 +66,14 @@ CAPPED = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 REFERENCES = ("", "", "rent", "Müller 7", "家賃", "r" * 140, "é" * 140)
 
 KEY = Key(7)
+Sent = TypeVar("Sent")
 
 
 class Run:
-    """One ledger and its commands, both from the seed."""
+    """One ledger and its commands, both from the seed.
+
+    counts: of transfers "sent", of those answered by "compiled" code alone, of each result, and of each flag created.
+    """
 
     def __init__(self, seed: int) -> None:
         self.dice = dice = Random(seed)
@@ -66,6 +86,11 @@ class Run:
         self.maker = CommandMaker(has_long_batches=True)
         self.accounts = [f"p{number}" for number in range(dice.choice((4, 40, 3000)))]
         self.ids = 0
+        self.counts: Counter[str] = Counter()
+        # What everyday batches have sent, whatever came of it.
+        self.chains: list[list[Transfer]] = []
+        self.holds: list[Transfer] = []
+        self.payments: list[Transfer] = []
 
     def play(self) -> Iterator[str]:
         """What both ledgers must agree on after each command."""
@@ -84,36 +109,77 @@ class Run:
                 yield self.look()
 
     def everyday(self) -> Command:
-        requests = []
+        requests = [] if self.dice.randrange(8) else [self.imports()]
         for _ in range(self.dice.choice((1, 1, 2, 20)) if self.sealed else 1):
-            events = [self.transfer() for _ in range(self.dice.randrange(1, self.batch))]
+            events, size = list[Transfer](), self.dice.randrange(1, self.batch)
+            while len(events) < size:
+                events += self.chain()
             requests.append(CreateTransfers(events))
         return Command(self.ledger.time + self.dice.randrange(1, 10**10), list(requests))
 
+    def imports(self) -> CreateTransfers:
+        events = enumerate((self.transfer() for _ in range(4)), start=self.ledger.time + 1)
+        return CreateTransfers([replace(event, flags=event.flags | IMPORTED, timestamp=at) for at, event in events])
+
+    def chain(self) -> list[Transfer]:
+        """Mostly of one transfer; now and then one that was sent before."""
+        luck = self.dice.random()
+        if luck < 0.06 and self.chains:
+            return self.earlier(self.chains)
+        size = 1 if luck < 0.85 else 40 if luck > 0.999 else self.dice.randrange(2, 5)
+        events = [self.transfer() for _ in range(size)]
+        self.chains.append([*(replace(event, flags=event.flags | LINKED) for event in events[:-1]), events[-1]])
+        return self.chains[-1]
+
+    def earlier(self, sent: list[Sent]) -> Sent:
+        """One of the last, or one that may have left memory."""
+        reach = len(sent) if self.dice.random() < 0.1 else min(len(sent), 2 + self.batch // 8)
+        return sent[-1 - int(self.dice.random() * reach)]
+
     def transfer(self) -> Transfer:
-        dice = self.dice
         self.ids += 1
         # Four times as fast as randrange and sample.
-        number = int(dice.random() * 2**50)
+        number = int(self.dice.random() * 2**50)
         count = len(self.accounts)
         debit = self.accounts[number % count]
         # Another account of the same currency.
         credit = self.accounts[(number + 2 + 2 * (number // count % (count // 2 - 1))) % count]
         id_ = f"{self.ids:08x}-0000-4000-8000-{self.ids:012x}"
-        event = Transfer(id_, debit, credit, number % 1000, code=number % 3)
-        odd = number % ((20 if self.sealed else 200) * self.batch)
-        if odd < 30:
-            # The first ones leave the batch plain.
-            changes = (
-                {"reference": dice.choice(REFERENCES)},
-                {"currency": ("EUR", "USD")[number % 2]},
-                {"amount": dice.choice((0, AMOUNT_MAX, AMOUNT_MAX - 1000))},
-                {"id": f"{dice.randrange(self.ids):08x}-0000-4000-8000-{self.ids - 1:012x}"},
-                {"credit_account": dice.choice((debit, "nobody", "ice", "shut", "full"))},
-                {"id": dice.choice(("", "a b", "é", "x" * 65, "x" * 64))},
-            )
-            event = msgspec.structs.replace(event, **changes[min(odd // 4, 5)])
+        reference = REFERENCES[number % 7] if number % 11 < 2 else ""
+        event = self.of_any_kind(Transfer(id_, debit, credit, number % 997, code=number % 13 // 6, reference=reference))
+        if self.dice.random() < 0.02:
+            event = self.odd(event)
+        (self.holds if event.flags & PENDING else self.payments).append(event)
         return event
+
+    def of_any_kind(self, event: Transfer) -> Transfer:
+        dice, kind = self.dice, self.dice.random()
+        if kind < 0.3:
+            flags = BALANCING[kind < 0.01] if kind < 0.02 else 0
+            return replace(event, flags=PENDING | flags, timeout_s=dice.choice((0, 1, 5, 60, 300)))
+        if kind < 0.5 and self.holds:
+            hold, flags = self.earlier(self.holds), POST if kind < 0.44 else VOID
+            amount = dice.choice((None, None, hold.amount, event.amount if flags == POST else None))
+            if dice.random() < 0.3:
+                return replace(hold, id=event.id, amount=amount, flags=flags, target_id=hold.id, timeout_s=0)
+            return Transfer(event.id, "", "", amount, flags=flags, reference=event.reference, target_id=hold.id)
+        if kind < 0.57 and self.payments:
+            named = {"amount": dice.choice((None, 1, event.amount)), "target_id": self.earlier(self.payments).id}
+            return replace(event, debit_account="", credit_account="", flags=REVERSAL, **named)
+        return replace(event, flags=dice.choice((*BALANCING, sum(BALANCING)))) if kind > 0.95 else event
+
+    def odd(self, event: Transfer) -> Transfer:
+        dice = self.dice
+        others = (event.debit_account, event.credit_account, "nobody", "ice", "shut", "full")
+        changes = (
+            {"currency": "EUR"},
+            {"amount": dice.choice((0, AMOUNT_MAX, AMOUNT_MAX - 1000))},
+            {"id": self.earlier(self.payments or [event]).id},
+            {dice.choice(("debit_account", "credit_account")): dice.choice(others)},
+            {"id": dice.choice(("", "a b", "é", "x" * 65, "x" * 64))},
+            {"flags": PENDING | dice.choice(CLOSING), "timeout_s": 1} if not dice.randrange(10) else {},
+        )
+        return replace(event, **dice.choice(changes)) if dice.randrange(4) else self.maker.changed(dice, event)
 
     def apply(self, command: Command) -> str:
         payload = bytearray((COMMAND_VERSION,)) + msgspec.msgpack.encode(command)
@@ -126,12 +192,23 @@ class Run:
             return "damaged"
         if not self.ledger.time < read.time < command.time + 10**12:
             return "at a wrong time"
-        answers = self.ledger.apply(read)
+        ledger = self.ledger
+        self.counts["compiled"] -= ledger.compiled_count
+        answers = ledger.apply(read, version=1 if not self.dice.randrange(40) else COMMAND_VERSION)
+        self.counts["compiled"] += ledger.compiled_count
         for request, answer in zip(command.requests, answers, strict=False):
             if isinstance(request, CreateTransfers):
                 created = [event for event, result in zip(request.events, answer.results, strict=False) if not result]
                 self.maker.created = [*self.maker.created, *created][-50:]
-        return f"{len(answers)} {sha256(repr(answers).encode()).hexdigest()} {self.ledger.state_digest()}"
+                self.count(answer.results, created)
+        shown = (answers, ledger.next_expiry, ledger.pending_count, ledger.transfer_count, ledger.trial_balance())
+        return f"{len(answers)} {sha256(repr(shown).encode()).hexdigest()} {ledger.state_digest()}"
+
+    def count(self, results: list[int], created: list[Transfer]) -> None:
+        self.counts["sent"] += len(results)
+        self.counts.update({CreateTransferResult(result).name: count for result, count in Counter(results).items()})
+        for flags, count in Counter(event.flags for event in created).items():
+            self.counts.update({str(flag.name): count for flag in TransferFlag if flags & flag.value})
 
     def seal(self) -> str:
         """Seals and drops some of what is complete. Returns what its files would have."""
@@ -167,11 +244,11 @@ def sealed_files(rows: SegmentRows) -> Iterator[bytes]:
     yield from encode_run(run_of(KEY, segment.ids, 0, 0), KEY, manifest.digest)
 
 
-def compare(seeds: list[int]) -> int:
-    """Plays the seeds both ways. Returns the number of transfers. Raises AssertionError at the first difference."""
+def compare(seeds: list[int]) -> Counter[str]:
+    """Plays the seeds both ways. Returns the sum of their counts. Raises AssertionError at the first difference."""
     assert native.IS_COMPILED, "build the compiled ledger first: make .venv"
     program = [sys.executable, "-m", __name__ if __name__ != "__main__" else "tests.ledger.both_ways"]
-    transfers = 0
+    counts: Counter[str] = Counter()
     with subprocess.Popen(
         [*program, "--play", *map(str, seeds)],
         env={**os.environ, "RAFTPAY_PURE": "1"},
@@ -184,8 +261,8 @@ def compare(seeds: list[int]) -> int:
             for number, found in enumerate(run.play()):
                 expected = pure.stdout.readline().rstrip()
                 assert found == expected, f"seed {seed}, step {number}: compiled {found}, Python {expected}"
-            transfers += run.ledger.transfer_count
-    return transfers
+            counts += run.counts
+    return counts
 
 
 def main() -> None:
@@ -198,11 +275,14 @@ def main() -> None:
             for line in Run(seed).play():
                 print(line, flush=True)
         return
-    end, transfers, seeds = time.monotonic() + options.seconds, 0, 0
-    while time.monotonic() < end:
-        transfers += compare([secrets.randbits(48)])
+    end, counts, seeds = time.monotonic() + options.seconds, Counter[str](), 0
+    while not seeds or time.monotonic() < end:
+        counts += compare([secrets.randbits(48)])
         seeds += 1
-        print(f"{seeds} seeds, {transfers:,} transfers: no difference", flush=True)
+        share = counts["compiled"] / counts["sent"]
+        print(f"{seeds} seeds, {counts['sent']:,} transfers, {share:.1%} compiled: no difference", flush=True)
+    # A few thousand transfers of a ledger that drops every row at once say little.
+    assert counts["sent"] < 100_000 or share >= COMPILED_SHARE_MIN, "too few transfers took the compiled path"
 
 
 if __name__ == "__main__":

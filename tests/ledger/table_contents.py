@@ -4,12 +4,14 @@ from array import array
 from collections.abc import MutableMapping
 from typing import Any
 
+from raftpay import native
 from raftpay.ledger.books import Books
 from raftpay.ledger.reversed_amounts import ReversedAmounts
+from raftpay.ledger.types import TIME_MAX
 
-# What a rolled back chain may leave behind, for it changes no answer: entries of the expiry queue that nothing points
-# at any more, the string objects of currencies, and whether a search has to look twice.
-WITHOUT_MEANING = {"_queue", "shared_currencies", "is_overtaken"}
+# What a rolled back chain may leave behind, for it changes no answer: the order in the heap of deadlines,
+# the string objects of currencies, and whether a search has to look twice.
+WITHOUT_MEANING = {"deadlines", "shared_currencies", "is_overtaken"}
 # "names" has what "rows" has.
 ELSEWHERE = {"_accounts", "_transfers", "blocks", "names", "open", "remains"}
 
@@ -23,6 +25,7 @@ def contents(books: Books) -> dict[str, Any]:
         **{f"block {block.first}": block for block in books.transfers.blocks},
     }
     cells: dict[str, Any] = {"failed_ids": list(books.failed_ids), "volume": books.volume}
+    cells["due"] = books.pendings.deadlines.due(TIME_MAX)
     for name, table in tables.items():
         for column in (slot for kind in type(table).__mro__[:-1] for slot in kind.__slots__):
             if column not in WITHOUT_MEANING and column not in ELSEWHERE:
@@ -33,7 +36,7 @@ def contents(books: Books) -> dict[str, Any]:
 def plain(column: Any) -> Any:
     if isinstance(column, array):
         return column.tolist()
-    if isinstance(column, list):
+    if isinstance(column, list) or (native.IS_COMPILED and isinstance(column, native.Texts)):
         return [plain(cell) for cell in column]
     if isinstance(column, ReversedAmounts):
         return list(column)

@@ -136,7 +136,7 @@ def test_the_expiry_queue_stays_in_proportion_to_what_is_open() -> None:
         ledger.apply(Command(1000 * (number + 1), [CreateTransfers([*held, *posts])]))
 
     assert ledger.pending_count == 3
-    assert len(ledger._books.pendings._queue) < 1200
+    assert len(ledger._books.pendings.deadlines) < 1200
 
 
 def test_what_is_due_is_what_the_next_sweep_releases() -> None:

@@ -12,15 +12,30 @@ from raftpay import native
 from raftpay.archive.ids import IdIndex, Key, Run, run_of
 from raftpay.archive.lookup import put_cells
 from raftpay.archive.parquet_file import packed_deltas
-from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
+from raftpay.ledger import (
+    TIME_MAX,
+    Account,
+    AccountFlag,
+    Command,
+    CreateAccounts,
+    CreateTransfers,
+    Ledger,
+    Transfer,
+    TransferFlag,
+)
+from raftpay.ledger.batches import create_batch
 from raftpay.ledger.id_rows import id_rows
-from raftpay.ledger.logged import count_plain, read_command
+from raftpay.ledger.logged import read_command, scan_transfers
+from raftpay.ledger.pendings import Deadlines
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.types import COMMAND_VERSION
-from tests.ledger.both_ways import compare
+from tests.ledger.both_ways import COMPILED_SHARE_MIN, compare
+from tests.ledger.random_commands import CommandMaker
+from tests.ledger.table_contents import contents
 
 # Quick ones, whose rows leave memory, and pass 2^31 and 2^32.
 SEEDS = [2, 24, 25, 30]
+COMMON = ("PENDING", "POST_PENDING", "VOID_PENDING", "REVERSAL", "LINKED", "LINKED_EVENT_FAILED", "EXISTS")
 
 
 def logged(command: Command) -> bytes:
@@ -28,36 +43,90 @@ def logged(command: Command) -> bytes:
 
 
 def test_compiled_and_python_ledgers_agree_on_random_commands() -> None:
-    assert compare(SEEDS) > 10_000
+    counts = compare(SEEDS)
+
+    assert counts["compiled"] >= COMPILED_SHARE_MIN * counts["sent"] > 10_000
+    assert [flag.name for flag in TransferFlag if not counts[flag.name]] == []
+    assert min(counts[name] for name in COMMON) > 100
 
 
-def test_refused_transfers_leave_the_others_of_their_batch_plain() -> None:
+@pytest.mark.parametrize("seed", range(4))
+def test_both_paths_leave_every_cell_the_same_after_odd_batches(seed: int) -> None:
+    dice, maker = Random(seed), CommandMaker(has_long_batches=True)
+    compiled, python = Ledger(), Ledger()
+    for number in range(150):
+        maker.time, maker.next_expiry = python.time, python.next_expiry
+        command = maker.command(dice) if number else maker.first_command()
+        time = command.time
+        for request in command.requests:
+            if not isinstance(request, CreateTransfers):
+                python.apply(Command(time, [request]))
+                compiled.apply(Command(time, [request]))
+            else:
+                python._books.release_due(time)
+                expected = create_batch(python._transfers, request.events, time)
+                maker.created += [event for event, result in zip(request.events, expected, strict=True) if not result]
+
+                assert compiled.apply(Command(time, [request]))[0].results == expected
+            python.time = compiled.time
+            time = compiled.time + 1
+        assert contents(compiled._books) == contents(python._books)
+
+
+@pytest.mark.parametrize("others", [[], [CreateAccounts([Account("late", "EUR")])]], ids=["alone", "with accounts"])
+def test_a_rare_transfer_goes_to_python_with_its_chain_and_no_more(others: list[CreateAccounts]) -> None:
     ledger = Ledger()
     poor = Account("poor", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, overdraft_limit=5)
     ledger.apply(Command(1, [CreateAccounts([poor, Account("shop", "EUR")])]))
-    events = [Transfer(f"t{number}", "poor", "shop", 3) for number in range(3)]
+    events = [
+        Transfer("held", "poor", "shop", 3, flags=TransferFlag.PENDING, timeout_s=1),
+        Transfer("linked", "poor", "shop", 1, flags=TransferFlag.LINKED),
+        Transfer("negative", "poor", "shop", -1),
+        Transfer("too-much", "poor", "shop", 3),
+        Transfer("post", "", "", None, flags=TransferFlag.POST_PENDING, target_id="held"),
+    ]
 
-    command = read_command(logged(Command(100, [CreateTransfers(events[:1]), CreateTransfers(events[1:])])))
-    answers = ledger.apply(command)
+    answers = ledger.apply(read_command(logged(Command(100, [CreateTransfers(events), *others]))))
 
-    assert not isinstance(command, Command)
-    assert [len(answer.results) for answer in answers] == [1, 2]
-    assert [bool(result) for answer in answers for result in answer.results] == [False, True, True]
-    assert ledger.transfer_count == 1
+    assert [bool(result) for result in answers[0].results] == [False, True, True, True, False]
+    assert ledger.compiled_count == 3
 
 
-def test_a_request_that_passes_for_plain_can_be_decoded_and_has_no_flags() -> None:
+def test_a_request_that_is_scanned_can_be_decoded_and_has_those_flags() -> None:
     """Otherwise a leader would log what stops every node."""
-    whole = msgspec.msgpack.encode(
-        [Transfer("t1", "a", "b", 2**40, code=300, reference="家賃", currency="EUR"), Transfer("t2", "a", "b", 1)]
-    )
+    hold = Transfer("t1", "a", "b", 2**40, code=300, flags=3, reference="家賃", currency="EUR", timeout_s=300)
+    whole = msgspec.msgpack.encode([hold, Transfer("t2", "", "", None, flags=4, target_id="t1")])
     damaged = [whole[:at] + bytes([byte]) + whole[at + 1 :] for at in range(len(whole)) for byte in range(256)]
 
-    for events in filter(count_plain, damaged):
-        decoded = msgspec.msgpack.decode(events, type=list[Transfer])
-        assert [event.flags for event in decoded] == [0] * count_plain(events)
-        assert max(map(len, msgspec.msgpack.decode(events))) <= len(Transfer.__struct_fields__)
-    assert [count_plain((whole + b"\0")[:size]) for size in range(len(whole) + 2)] == [0] * len(whole) + [2, 0]
+    for events in damaged:
+        if (scanned := scan_transfers(events))[0]:
+            first, last = msgspec.msgpack.decode(events, type=list[Transfer])
+            assert scanned == (2, first.flags | last.flags, last.flags)
+            assert max(map(len, msgspec.msgpack.decode(events))) <= len(Transfer.__struct_fields__)
+    assert [scan_transfers((whole + b"\0")[:size])[0] for size in range(len(whole) + 2)] == [0] * len(whole) + [2, 0]
+
+
+def test_the_heaps_of_deadlines_agree() -> None:
+    dice, statuses = Random(1), array("B")
+    heaps = (native.applying.Deadlines(statuses, 0), Deadlines(statuses, 0))
+    for _ in range(500):
+        added = [(dice.randrange(50), len(statuses) + place) for place in range(dice.randrange(8))]
+        kept = added[: dice.randrange(8)]
+        statuses.extend([0] * len(kept))
+        for heap in heaps:
+            for at, slot in added:
+                heap.add(at, slot)
+            for _, slot in reversed(added[len(kept) :]):
+                heap.take_back(slot)
+            if len(statuses) % 97 == 0:
+                heap.drop_ended()
+        due = heaps[1].due(TIME_MAX)
+
+        assert sorted(slot for _, slot in due) == [slot for slot, status in enumerate(statuses) if not status]
+        assert heaps[0].due(TIME_MAX) == due
+        assert heaps[0].first() == heaps[1].first() == next(iter(due), None)
+        for _, slot in due[: dice.randrange(4)] + due[-1:]:
+            statuses[slot] = 1
 
 
 def test_the_table_of_ids_is_a_dict() -> None:
@@ -90,7 +159,7 @@ def test_each_byte_of_an_id_is_checked_whatever_its_length() -> None:
     for size in (1, 7, 8, 9, 16, 23, 64):
         whole = msgspec.msgpack.encode([Transfer("~" * size, "a", "b", 1)])
         for at in range(whole.index(b"~"), whole.rindex(b"~") + 1):
-            taken = [byte for byte in range(256) if count_plain(whole[:at] + bytes([byte]) + whole[at + 1 :])]
+            taken = [byte for byte in range(256) if scan_transfers(whole[:at] + bytes([byte]) + whole[at + 1 :])[0]]
 
             assert taken == [*range(0x21, 0x7F)]
 
@@ -168,8 +237,8 @@ def test_corrupt_rows_of_a_snapshot_are_not_replayed(column: str, cell: int, err
     getattr(block, column)[0] = cell
 
     with pytest.raises(error):
-        native.plain.replay_plain(ledger._books, block)
+        native.applying.replay(ledger._books, block)
 
 
 def test_a_module_compiled_from_another_source_is_not_used() -> None:
-    assert not native.is_current("plain", 0)
+    assert not native.is_current("applying", 0)

@@ -15,7 +15,6 @@ from raftpay.ledger import (
     TransferFlag,
     TransferQuery,
 )
-from raftpay.ledger.plain_transfers import EVENTS_MIN
 from raftpay.ledger.window import WindowSizes
 from tests.ledger.sealed_in_memory import SealedInMemory
 
@@ -109,15 +108,10 @@ def test_an_image_that_begins_with_another_number_is_refused() -> None:
         Ledger(sizes=WindowSizes(4, 8)).load(begun_below(2**31).image().chunks())
 
 
-@pytest.mark.parametrize("count", [1, EVENTS_MIN])
-def test_batches_stay_fast_when_all_that_was_ever_moved_passes_63_bits(count: int) -> None:
+def test_transfers_go_on_when_all_that_was_ever_moved_passes_63_bits() -> None:
     ledger = begun_below(2**31)
     pay(ledger, Transfer("big", "c", "b", AMOUNT_MAX))
-    events = [Transfer(f"t{number}", "a", "c", 1) for number in range(count)]
-    way = ledger._plain_transfers
 
-    is_done = way.try_create_one(events[0], ledger.time + 1) if count == 1 else way.try_create(events, ledger.time + 1)
-    overflowing = [Transfer(f"u{number}", "a", "b", 1) for number in range(count)]
-
-    assert is_done
-    assert pay(ledger, overflowing[0]) != [0]
+    assert pay(ledger, Transfer("fits", "a", "c", 1)) == [0]
+    assert pay(ledger, Transfer("overflows", "a", "b", 1)) != [0]
+    assert ledger.trial_balance() == ledger.recount()

@@ -224,9 +224,26 @@ def test_what_is_kept_of_dropped_blocks_shrinks_as_it_ends() -> None:
             kept = [slot for part in books.transfers.remains.parts() for slot in part.cells.links]
             assert set(order[done:]) <= set(kept)
             assert len(kept) <= 2 * (120 - done) + 1
-            assert len([id_ for id_ in books.transfers.rows if id_[0] == "p"]) == 120 - done
+            assert len([id_ for id_ in books.transfers.rows if id_[0] == "p"]) == len(kept)
 
     assert not remains
+
+
+def test_a_kept_transfer_that_ends_during_a_lookup_is_found() -> None:
+    pair = Pair()
+    pair.send(Transfer("held", "a", "b", 1, flags=PENDING))
+    pair.fill("x", 120)
+    for _ in range(3):
+        pair.send()  # frees the sealed blocks
+    lookup = pair.dropping.queries.lookup_transfers(["held", "x0"])
+    next(lookup)
+    dropped = pair.dropping._books.transfers.dropped_blocks
+
+    pair.send(Transfer("post", "", "", None, flags=POST, target_id="held"))
+
+    assert pair.is_forgotten("held")
+    assert pair.dropping._books.transfers.dropped_blocks == dropped
+    assert [record and record.id for record in at_once(lookup)] == ["held", "x0"]
 
 
 def test_a_kept_transfer_that_ends_again_after_its_chain_was_taken_back_is_let_go_of_once() -> None:

@@ -1,0 +1,123 @@
+# cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
+"""The ledger's one compiled path: transfers of all kinds, from the bytes of the log to the columns of the open block.
+
+The Python code in ledger/ is the specification, and both work on the same tables. So whatever is rare (a malformed
+transfer, an import, an overflow, a target that is only on disk) is handed to Python with its chain, and the batch goes
+on here. tests/ledger/both_ways.py compares the two.
+
+applying_columns.pxi   Texts, in place of a list of str
+applying_tables.pxi    IdRows, Names and Deadlines, in place of dicts and a heap
+applying_commands.pxi  TransferCommand: reading a log entry
+applying_books.pxi     entering rows and taking them back, as books.py
+applying_rules.pxi     Engine: the checks and chains, as create_transfers.py and batches.py
+
+All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Rows and
+times have 64 bits.
+"""
+
+cimport cython
+from cpython.array cimport array, clone, resize, resize_smart
+from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyByteArray_Resize
+from cpython.bytes cimport PyBytes_AS_STRING
+from libc.stdint cimport int8_t, int32_t, uint8_t, uint16_t, uint32_t
+from libc.string cimport memcmp, memcpy, memmove
+
+ctypedef long long int64
+ctypedef unsigned long long uint64
+
+cdef extern from *:
+    """
+    #if !defined(__SIZEOF_INT128__) || __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
+    #error "needs a 64-bit little-endian machine; others run the Python code"
+    #endif
+    #if PY_VERSION_HEX >= 0x030E0000
+    #define raftpay_full_hash Py_HashBuffer
+    #else
+    #define raftpay_full_hash _Py_HashBytes
+    #endif
+    /* `make sanitize` lets many texts share a fingerprint. */
+    #ifndef RAFTPAY_HASH_MASK
+    #define RAFTPAY_HASH_MASK -1
+    #endif
+    #define raftpay_hash(text, size) (raftpay_full_hash(text, size) & RAFTPAY_HASH_MASK)
+    /* Without the empty asm, GCC drops calls of functions that do nothing but prefetch. */
+    #define raftpay_prefetch(place) do { __builtin_prefetch(place); __asm__ volatile(""); } while (0)
+    #define raftpay_room_of(column) ((column)->allocated)
+    #define raftpay_set_size(column, size) ((column)->ob_size = (size))
+    """
+    const uint32_t RAFTPAY_SOURCE
+    Py_hash_t hash_of "raftpay_hash" (const void *text, Py_ssize_t size) noexcept
+    # Starts loading memory that is needed a few steps later. Waiting for it is most of the cost of a large ledger.
+    void prefetch "raftpay_prefetch" (const void *place) noexcept
+    # How many cells an array has memory for, and how many of them are in use.
+    Py_ssize_t room_of "raftpay_room_of" (array column) noexcept
+    void set_size "raftpay_set_size" (array column, Py_ssize_t size) noexcept
+    # Sums of balances can exceed 64 bits.
+    ctypedef long long wide "__int128"
+
+cdef extern from "Python.h":
+    ctypedef struct PyObject
+    PyObject **PySequence_Fast_ITEMS(object items)
+    Py_ssize_t Py_SIZE(object thing)
+    bint PyUnicode_IS_ASCII(str text)
+    Py_ssize_t PyUnicode_GET_LENGTH(str text)
+    const char *PyUnicode_1BYTE_DATA(str text)
+
+cdef enum:
+    ID_LENGTH_MAX = 64
+    ID_WORDS_MAX = 8  # of 8 bytes
+    REFERENCE_LENGTH_MAX = 140
+    CHECKPOINT_ROWS = 32
+    NANOSECONDS = 1000000000
+    # How many transfers ahead memory is loaded.
+    AHEAD = 12
+    # The names of so few accounts stay in the processor's cache.
+    CACHED_NAMES = 16384
+    NO_AMOUNT = -1
+    NO_LINK = -1
+    # In place of the row of an account.
+    UNKNOWN = -1
+    UNNAMED = -2
+
+# The guards of an account (ledger/accounts.py).
+cdef enum:
+    LIMITS_DEBITS = 2
+    LIMITS_CREDITS = 4
+    FROZEN = 32
+    CLOSED = 64
+
+# The flags of a row (ledger/types.py, ledger/transfers.py).
+cdef enum:
+    LINKED = 1
+    PENDING = 2
+    POST = 4
+    VOID = 8
+    BALANCING_DEBIT = 16
+    BALANCING_CREDIT = 32
+    CLOSING_DEBIT = 64
+    CLOSING_CREDIT = 128
+    IMPORTED = 256
+    REVERSAL = 512
+    EXPIRY = 32768
+    BALANCING = BALANCING_DEBIT | BALANCING_CREDIT
+    CLOSING = CLOSING_DEBIT | CLOSING_CREDIT
+    ENDING = POST | VOID | EXPIRY
+
+# The status of a pending transfer (ledger/pendings.py).
+cdef enum:
+    PENDING_OPEN = 0
+    POSTED = 1
+    VOIDED = 2
+    EXPIRED = 3
+
+cdef int64 AMOUNT_MAX = 0x7FFFFFFFFFFFFFFF, PAYLOAD_BYTES_MAX = 0xFFFFFFFF
+
+# The crc32 of the sources as they were compiled (hatch_build.py).
+SOURCE_CRC = RAFTPAY_SOURCE
+
+include "applying_columns.pxi"
+include "applying_tables.pxi"
+include "applying_commands.pxi"
+include "applying_books.pxi"
+include "applying_rules.pxi"

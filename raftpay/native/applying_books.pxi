@@ -1,0 +1,435 @@
+# Entering rows and taking them back, as ledger/books.py. Nothing here refuses anything. Part of applying.pyx.
+
+cdef struct Row:
+    # A Movement of ledger/row.py. Its texts are valid until their column grows.
+    int64 row, amount, timestamp, link, target_amount, timeout_s
+    int32_t debit, credit
+    uint16_t code, flags
+    Span id, reference, target_id
+
+
+cdef inline int64 _pending_change(int flags, int64 amount, int64 reserved) noexcept:
+    """This and the next are transfers.balance_change."""
+    return amount if flags & PENDING else -reserved if flags & ENDING else 0
+
+
+cdef inline int64 _posted_change(int flags, int64 amount) noexcept:
+    return 0 if flags & (PENDING | VOID | EXPIRY) else amount
+
+
+@cython.final
+cdef class View:
+    """The columns of a block, or of a part of the remains.
+
+    first: the row of a block's first cell. rows: the row of each cell of a part; None for a block.
+    ended: how many holds of the part have ended that Remains has not been told of.
+    """
+
+    cdef object cells
+    cdef Texts ids, references, target_ids
+    cdef array debits, credits, amounts, timestamps, codes, flags, links, target_amounts, timeouts, rows
+    cdef tuple numbers
+    cdef int64 first, ended
+
+    def __init__(self, cells, int64 first, array rows):
+        self.cells, self.first, self.rows = cells, first, rows
+        self.ids, self.references, self.target_ids = cells.ids, cells.references, cells.target_ids
+        self.numbers = (
+            cells.debits, cells.credits, cells.amounts, cells.timestamps, cells.codes, cells.flags, cells.links,
+            cells.target_amounts, cells.timeouts,
+        )
+        (
+            self.debits, self.credits, self.amounts, self.timestamps, self.codes, self.flags, self.links,
+            self.target_amounts, self.timeouts,
+        ) = self.numbers
+        for column in self.numbers:
+            assert len(column) == len(self.ids)
+
+    cdef inline Py_ssize_t count(self) noexcept:
+        return Py_SIZE(self.flags)
+
+    cdef inline int read(self, Py_ssize_t place, Row *row) except -1:
+        assert 0 <= place < self.count()
+        row.row = self.first + place if self.rows is None else self.rows.data.as_longlongs[place]
+        row.id, row.reference = self.ids.span(place), self.references.span(place)
+        row.target_id = self.target_ids.span(place)
+        row.debit, row.credit = self.debits.data.as_ints[place], self.credits.data.as_ints[place]
+        row.amount, row.timestamp = self.amounts.data.as_longlongs[place], self.timestamps.data.as_longlongs[place]
+        row.code, row.flags = self.codes.data.as_ushorts[place], self.flags.data.as_ushorts[place]
+        row.link, row.timeout_s = self.links.data.as_longlongs[place], self.timeouts.data.as_longlongs[place]
+        row.target_amount = self.target_amounts.data.as_longlongs[place]
+        return 0
+
+    cdef int reserve(self, TransferCommand command) except -1:
+        for column in self.numbers:
+            _reserve(<array>column, command._count)
+        for texts, size in (
+            (self.ids, command._id_bytes),
+            (self.references, command._reference_bytes),
+            (self.target_ids, command._target_bytes),
+        ):
+            (<Texts>texts).reserve(size)
+            _reserve((<Texts>texts)._ends, command._count)
+        return 0
+
+    cdef inline int append(self, Row *row) except -1:
+        # The target's id may lie in `ids`, which moves when it grows.
+        self.target_ids.add(row.target_id)
+        self.ids.add(row.id)
+        self.references.add(row.reference)
+        (<int32_t *>_grow(self.debits, 1))[0] = row.debit
+        (<int32_t *>_grow(self.credits, 1))[0] = row.credit
+        (<int64 *>_grow(self.amounts, 1))[0] = row.amount
+        (<int64 *>_grow(self.timestamps, 1))[0] = row.timestamp
+        (<uint16_t *>_grow(self.codes, 1))[0] = row.code
+        (<uint16_t *>_grow(self.flags, 1))[0] = row.flags
+        (<int64 *>_grow(self.links, 1))[0] = row.link
+        (<int64 *>_grow(self.target_amounts, 1))[0] = row.target_amount
+        (<int64 *>_grow(self.timeouts, 1))[0] = row.timeout_s
+        return 0
+
+    cdef int take_back(self) except -1:
+        for column in self.numbers:
+            _shorten(<array>column, 1)
+        self.ids.take_back()
+        self.references.take_back()
+        return self.target_ids.take_back()
+
+
+cdef inline Py_ssize_t _last_not_above(list numbers, int64 wanted) except -2:
+    """bisect_right(numbers, wanted) - 1."""
+    cdef Py_ssize_t low = 0, high = len(numbers), middle
+    while low < high:
+        middle = (low + high) // 2
+        if <int64>numbers[middle] <= wanted:
+            low = middle + 1
+        else:
+            high = middle
+    return low - 1
+
+
+cdef inline Py_ssize_t _place_of(array ascending, int64 wanted) except -1:
+    """Where the number is. It must be there."""
+    cdef const int64 *numbers = ascending.data.as_longlongs
+    cdef Py_ssize_t low = 0, half, count = Py_SIZE(ascending)
+    while count > 1:
+        half = count // 2
+        low += half if numbers[low + half] <= wanted else 0
+        count -= half
+    assert count and numbers[low] == wanted
+    return low
+
+
+cdef struct Balances:
+    int64 *debits_pending
+    int64 *debits_posted
+    int64 *credits_pending
+    int64 *credits_posted
+    int64 *limits
+    uint8_t *guards
+
+
+cdef Balances _balances_of(accounts):
+    """The columns of ledger/accounts.py. Valid until an account is opened."""
+    cdef array debits_pending = accounts.debits_pending, debits_posted = accounts.debits_posted
+    cdef array credits_pending = accounts.credits_pending, credits_posted = accounts.credits_posted
+    cdef array limits = accounts.limits, guards = accounts.guards
+    return Balances(
+        debits_pending.data.as_longlongs,
+        debits_posted.data.as_longlongs,
+        credits_pending.data.as_longlongs,
+        credits_posted.data.as_longlongs,
+        limits.data.as_longlongs,
+        guards.data.as_uchars,
+    )
+
+
+cdef inline int _add_to_history(dict checkpoints, array rows, Balances *of, int32_t account, int64 row, int64 base) except -1:
+    """Histories.add for one of the two accounts. rows: its history. base: Movements.base."""
+    (<int64 *>_grow(rows, 1))[0] = row
+    return 0 if Py_SIZE(rows) % CHECKPOINT_ROWS else _checkpoint(checkpoints, rows, of, account, base)
+
+
+cdef int _checkpoint(dict checkpoints, array rows, Balances *of, int32_t account, int64 base) except -1:
+    """As Histories.checkpoint. The last row is never below the base."""
+    cdef Py_ssize_t dead = 0
+    while dead < Py_SIZE(rows) - 1 and rows.data.as_longlongs[dead] < base:
+        dead += 1
+    if dead and Py_SIZE(rows) == CHECKPOINT_ROWS:
+        return _drop_first(rows, dead)
+    cdef array kept = checkpoints.get(account)
+    if kept is None:
+        kept = checkpoints[account] = clone(_INT64, 0, zero=False)
+    cdef int64 *balances = <int64 *>_grow(kept, 4)
+    balances[0], balances[1] = of.debits_pending[account], of.debits_posted[account]
+    balances[2], balances[3] = of.credits_pending[account], of.credits_posted[account]
+    _drop_first(rows, dead - dead % CHECKPOINT_ROWS)
+    return _drop_first(kept, dead // CHECKPOINT_ROWS * 4)
+
+
+cdef inline int _drop_first(array column, Py_ssize_t count) except -1:
+    """Removes cells of 64 bits, not all."""
+    assert count < Py_SIZE(column)
+    if count:
+        memmove(column.data.as_longlongs, column.data.as_longlongs + count, 8 * (Py_SIZE(column) - count))
+        resize_smart(column, Py_SIZE(column) - count)
+    return 0
+
+
+cdef inline void _prefetch_history(list histories, int32_t account, int step) noexcept:
+    """Loads the end of an account's history, in three steps: each says where the next one is."""
+    if account < 0:
+        return
+    cdef PyObject **rows = PySequence_Fast_ITEMS(histories) + account
+    if step == 0:
+        prefetch(rows)
+    elif step == 1:
+        prefetch(rows[0])
+    else:
+        prefetch((<array>rows[0]).data.as_longlongs + Py_SIZE(<object>rows[0]))
+
+
+def replay(books, block):
+    """As Histories.replay. Raises IndexError or OverflowError if the block is corrupt."""
+    cdef Balances of = _balances_of(books.accounts)
+    cdef View view = View(block, block.first, None)
+    cdef int64 base = books.transfers.base, pending, posted
+    cdef Py_ssize_t place
+    cdef Row row
+    cdef dict checkpoints = books.histories.checkpoints
+    cdef list rows = books.histories.rows
+    assert all([len(column) == len(rows) for column in books.accounts.balance_columns()])
+    for place in range(view.count()):
+        view.read(place, &row)
+        if not (0 <= row.debit < len(rows) and 0 <= row.credit < len(rows)):
+            raise IndexError(f"row {row.row} names an unknown account")
+        if row.target_amount < -AMOUNT_MAX:
+            raise OverflowError(f"row {row.row} has a negative amount")
+        pending = _pending_change(row.flags, row.amount, row.target_amount)
+        posted = _posted_change(row.flags, row.amount)
+        with cython.overflowcheck(True):
+            if pending:
+                of.debits_pending[row.debit] = of.debits_pending[row.debit] + pending
+                of.credits_pending[row.credit] = of.credits_pending[row.credit] + pending
+            of.debits_posted[row.debit] = of.debits_posted[row.debit] + posted
+            of.credits_posted[row.credit] = of.credits_posted[row.credit] + posted
+        _add_to_history(checkpoints, rows[row.debit], &of, row.debit, row.row, base)
+        _add_to_history(checkpoints, rows[row.credit], &of, row.credit, row.row, base)
+
+
+@cython.final
+cdef class _Sums:
+    cdef wide pending, posted
+
+
+def moved(block, list currencies not None, bint has_one_currency):
+    """As Totals._moved, for the currencies that the block has."""
+    cdef const int32_t[::1] debits = block.debits
+    cdef const uint16_t[::1] flags = block.flags
+    cdef const int64[::1] amounts = block.amounts, reserved = block.target_amounts
+    cdef Py_ssize_t place
+    cdef _Sums sums = None
+    cdef dict found = {}
+    assert len(debits) == len(flags) == len(amounts) == len(reserved)
+    for place in range(len(debits)):
+        if sums is None or not has_one_currency:
+            assert 0 <= debits[place] < len(currencies)
+            sums = found.get(currencies[debits[place]])
+            if sums is None:
+                sums = found[currencies[debits[place]]] = _Sums()
+        sums.pending += _pending_change(flags[place], amounts[place], reserved[place])
+        sums.posted += _posted_change(flags[place], amounts[place])
+    return {currency: (_int_of(sums.pending), _int_of(sums.posted)) for currency, sums in found.items()}
+
+
+cdef class Tables:
+    """The tables of one Books, which changes them in place and never replaces them.
+
+    Between `_begin` and `_end`, the numbers below belong to this class and Python must not use the books.
+    _views: those in use, by the number of their block, or -1 - the number of their part.
+    _first_row: of the first block. _volume, _opened: what is still to be added to Books.volume and Pendings.open_count.
+    """
+
+    cdef object _books, _transfers, _pendings, _remains, _reversed
+    cdef list _histories, _firsts, _first_slots, _part_rows, _part_slots
+    cdef dict _checkpoints, _views
+    cdef IdRows _rows
+    cdef Deadlines _deadlines
+    cdef View _open
+    cdef array _pending_rows
+    cdef Balances _of
+    cdef int64 _base, _first_row, _last_timestamp, _opened
+    cdef wide _volume
+
+    def __init__(self, books):
+        transfers = books.transfers
+        self._books, self._transfers, self._pendings = books, transfers, books.pendings
+        self._remains, self._reversed, self._rows = transfers.remains, transfers.reversed_amounts, transfers.rows
+        self._firsts, self._first_slots = transfers.firsts, transfers.first_slots
+        self._part_rows, self._part_slots = transfers.remains.first_rows, transfers.remains.first_slots
+        self._histories, self._checkpoints = books.histories.rows, books.histories.checkpoints
+        self._deadlines, self._views = books.pendings.deadlines, {}
+
+    cdef int _begin(self) except -1:
+        block = self._transfers.open
+        if self._open is None or self._open.cells is not block:
+            self._open, self._pending_rows = View(block, block.first, None), block.pending_rows
+        self._of = _balances_of(self._books.accounts)
+        self._base, self._first_row = self._transfers.base, self._firsts[0]
+        self._last_timestamp = self._transfers.last_timestamp
+        return 0
+
+    cdef int _end(self) except -1:
+        cdef View view
+        self._open.cells.pad()
+        self._transfers.last_timestamp = self._last_timestamp
+        self._books.volume += _int_of(self._volume)
+        if self._opened:
+            self._pendings.open_count += self._opened
+        self._volume = self._opened = 0
+        if self._views:
+            for view in self._views.values():
+                if view.ended:
+                    self._remains.note_ended(view.links[0], view.ended)
+            self._views.clear()
+        return 0
+
+    # Finding rows.
+
+    cdef View _view(self, Py_ssize_t number):
+        cdef View view = self._views.get(number)
+        if view is None and number >= 0:
+            block = self._transfers.blocks[number]
+            view = self._views[number] = View(block, block.first, None)
+        elif view is None:
+            part = self._remains.part(-1 - number)
+            view = self._views[number] = View(part.cells, 0, part.rows)
+        return view
+
+    cdef inline View _view_of(self, int64 row):
+        if row >= self._open.first:
+            return self._open
+        if row >= self._first_row:
+            return self._view(_last_not_above(self._firsts, row))
+        return self._view(-1 - _last_not_above(self._part_rows, row))
+
+    cdef int _read(self, int64 number, Row *row) except -1:
+        """Movements.movement."""
+        cdef View view = self._view_of(number)
+        return view.read(number - view.first if view.rows is None else _place_of(view.rows, number), row)
+
+    cdef inline bint _find(self, uint64 fingerprint, Span id_, Row *row) except -1:
+        """Whether a row in memory has the id."""
+        cdef uint64 place = fingerprint
+        while self._rows.slot(place).number:
+            if self._rows.slot(place).fingerprint == fingerprint:
+                self._read(self._rows.slot(place).number - 1, row)
+                if _is_same(row.id, id_):
+                    return True
+            place += 1
+        return False
+
+    cdef int _read_pending(self, int64 slot, Row *row) except -1:
+        """Movements.open_pending."""
+        cdef Py_ssize_t number = _last_not_above(self._first_slots, slot)
+        cdef View view = self._view(number if number >= 0 else -1 - _last_not_above(self._part_slots, slot))
+        if number < 0:
+            return view.read(_place_of(view.links, slot), row)
+        return view.read(view.cells.pending_rows[slot - <int64>self._first_slots[number]] - view.first, row)
+
+    # Changing them.
+
+    cdef inline int _enter(self, Row *row, Row *target, uint64 fingerprint) except -1:
+        """Books.enter. Sets row.row, its link and what it says of its target. target: NULL if it has none."""
+        row.row = self._open.first + self._open.count()
+        row.link, row.target_amount, row.target_id = NO_LINK, 0, Span(NULL, 0)
+        if row.flags & PENDING:
+            row.link = self._deadlines._first_slot + Py_SIZE(self._deadlines._statuses)
+            (<uint8_t *>_grow(self._deadlines._statuses, 1))[0] = PENDING_OPEN
+            (<int64 *>_grow(self._pending_rows, 1))[0] = row.row
+            self._opened += 1
+            if row.timeout_s:
+                self._deadlines.add(row.timestamp + row.timeout_s * NANOSECONDS, row.link)
+            self._set_closed(row, True)
+        elif target != NULL:
+            row.link, row.target_amount, row.target_id = target.row, target.amount, target.id
+            if row.flags & REVERSAL:
+                self._reversed.add(target.row, row.amount)
+            else:
+                self._set_status(target, POSTED if row.flags & POST else VOIDED if row.flags & VOID else EXPIRED)
+                if not row.flags & POST:
+                    self._set_closed(target, False)
+        if row.flags != EXPIRY:
+            assert row.timestamp > self._last_timestamp
+            self._last_timestamp = row.timestamp
+            self._rows.put(fingerprint, row.row)
+        self._move(row, 1)
+        self._open.append(row)
+        _add_to_history(self._checkpoints, <array>self._histories[row.debit], &self._of, row.debit, row.row, self._base)
+        _add_to_history(
+            self._checkpoints, <array>self._histories[row.credit], &self._of, row.credit, row.row, self._base
+        )
+        return 0
+
+    cdef int _take_back(self, uint64 fingerprint) except -1:
+        """Books._take_back. fingerprint: of the last row's id."""
+        cdef Row row, target
+        self._open.read(self._open.count() - 1, &row)
+        self._take_from_history(row.credit)
+        self._take_from_history(row.debit)
+        self._move(&row, -1)
+        if row.flags & PENDING:
+            self._set_closed(&row, False)
+            if row.timeout_s:
+                self._deadlines.take_back(row.link)
+            _shorten(self._deadlines._statuses, 1)
+            _shorten(self._pending_rows, 1)
+            self._opened -= 1
+        elif row.flags & REVERSAL:
+            self._reversed.add(row.link, -row.amount)
+        elif row.flags & (POST | VOID):
+            self._read(row.link, &target)
+            self._set_status(&target, PENDING_OPEN)
+            if row.flags & VOID:
+                self._set_closed(&target, True)
+        self._rows.remove(fingerprint, row.row)
+        return self._open.take_back()
+
+    cdef inline void _move(self, Row *row, int64 sign) noexcept:
+        cdef int64 pending = sign * _pending_change(row.flags, row.amount, row.target_amount)
+        cdef int64 posted = sign * _posted_change(row.flags, row.amount)
+        self._of.debits_pending[row.debit] += pending
+        self._of.credits_pending[row.credit] += pending
+        self._of.debits_posted[row.debit] += posted
+        self._of.credits_posted[row.credit] += posted
+        self._volume += sign * row.amount
+
+    cdef inline int _set_status(self, Row *pending, uint8_t status) except -1:
+        """Ends an open pending transfer, or opens an ended one again."""
+        cdef uint8_t *cell = self._deadlines.status(pending.link)
+        cdef int ended = -1 if status == PENDING_OPEN else 1
+        assert (cell[0] == PENDING_OPEN) != (status == PENDING_OPEN)
+        cell[0] = status
+        self._opened -= ended
+        cdef View view
+        if pending.row < self._first_row:
+            view = self._view_of(pending.row)
+            view.ended += ended
+        return 0
+
+    cdef inline void _set_closed(self, Row *pending, bint is_closed) noexcept:
+        cdef uint8_t *guards = self._of.guards
+        if pending.flags & CLOSING_DEBIT:
+            guards[pending.debit] = guards[pending.debit] & ~CLOSED | CLOSED * is_closed
+        if pending.flags & CLOSING_CREDIT:
+            guards[pending.credit] = guards[pending.credit] & ~CLOSED | CLOSED * is_closed
+
+    cdef int _take_from_history(self, int32_t account) except -1:
+        """Histories.take_back."""
+        cdef array kept, rows = self._histories[account]
+        if not Py_SIZE(rows) % CHECKPOINT_ROWS:
+            kept = self._checkpoints[account]
+            _shorten(kept, 4)
+            if not Py_SIZE(kept):
+                del self._checkpoints[account]
+        return _shorten(rows, 1)

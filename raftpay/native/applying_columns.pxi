@@ -1,0 +1,298 @@
+# Columns of numbers (array) and of texts (Texts). Part of applying.pyx.
+
+cdef array _INT32 = array("i"), _INT64 = array("q")
+
+
+cdef struct Span:
+    const char *at
+    Py_ssize_t size
+
+
+cdef inline Span _span_of(str text) noexcept:
+    """Of a text in ASCII."""
+    return Span(PyUnicode_1BYTE_DATA(text), PyUnicode_GET_LENGTH(text))
+
+
+cdef inline bint _is_same(Span one, Span other) noexcept:
+    return one.size == other.size and not (one.size and memcmp(one.at, other.at, one.size))
+
+
+cdef inline bint _is_ascii(Span text) noexcept:
+    cdef Py_ssize_t place
+    cdef uint8_t all_bits = 0
+    for place in range(text.size):
+        all_bits |= <uint8_t>text.at[place]
+    return all_bits < 0x80
+
+
+cdef inline int _reserve(array column, Py_ssize_t more) except -1:
+    """Makes room for so many more cells. A full batch is a whole block, which gets no more room than it needs."""
+    cdef Py_ssize_t size = Py_SIZE(column)
+    if size + more > room_of(column):
+        resize(column, size + size // 2 + more)
+        set_size(column, size)
+    return 0
+
+
+cdef inline void *_grow(array column, Py_ssize_t more) except NULL:
+    """Adds at least one cell to a column. Returns where they are."""
+    cdef Py_ssize_t size = Py_SIZE(column)
+    _reserve(column, more)
+    set_size(column, size + more)
+    return column.data.as_chars + size * column.ob_descr.itemsize
+
+
+cdef inline int _shorten(array column, Py_ssize_t count) except -1:
+    assert count <= Py_SIZE(column)
+    set_size(column, Py_SIZE(column) - count)
+    return 0
+
+
+cdef inline uint64 _word(const char *text, Py_ssize_t size, Py_ssize_t start) noexcept:
+    """Eight bytes of a text as a number, with zeros for those after its end."""
+    cdef uint64 word = 0
+    if size < 8:
+        memcpy(&word, text, size)
+        return word
+    memcpy(&word, text + min(start, size - 8), 8)
+    return word >> 8 * max(0, start + 8 - size)
+
+
+@cython.final
+cdef class Texts:
+    """A column of texts. Behaves like a list of str, as far as the ledger uses one.
+
+    Ids and references in a list would take 60 bytes more each, and as many allocations.
+
+    _data: the texts as UTF-8, one after the other, in its first _size bytes. _ends: where each ends.
+    """
+
+    cdef bytearray _data
+    cdef Py_ssize_t _size
+    cdef array _ends
+
+    def __cinit__(self):
+        self._data = bytearray()
+        self._ends = clone(_INT64, 0, zero=False)
+
+    cdef inline int reserve(self, Py_ssize_t size) except -1:
+        """Makes room for so many more bytes."""
+        if self._size + size > PyByteArray_GET_SIZE(self._data):
+            PyByteArray_Resize(self._data, self._size + self._size // 4 + size)
+        return 0
+
+    cdef inline int add(self, Span text) except -1:
+        """Adds a text, which may be one of this column."""
+        cdef size_t offset = <size_t>text.at - <size_t>PyByteArray_AS_STRING(self._data)
+        if text.size:
+            self.reserve(text.size)
+            if offset < <size_t>self._size:
+                text.at = PyByteArray_AS_STRING(self._data) + offset
+            memcpy(PyByteArray_AS_STRING(self._data) + self._size, text.at, text.size)
+            self._size += text.size
+        (<int64 *>_grow(self._ends, 1))[0] = self._size
+        return 0
+
+    cdef inline int take_back(self) except -1:
+        _shorten(self._ends, 1)
+        self._size = self.start(Py_SIZE(self._ends))
+        return 0
+
+    cdef inline int64 start(self, Py_ssize_t place) noexcept:
+        return self._ends.data.as_longlongs[place - 1] if place else 0
+
+    cdef inline int64 end(self, Py_ssize_t place) noexcept:
+        return self._ends.data.as_longlongs[place]
+
+    cdef inline const char *at(self, Py_ssize_t place) noexcept:
+        return PyByteArray_AS_STRING(self._data) + self.start(place)
+
+    cdef inline Span span(self, Py_ssize_t place) noexcept:
+        return Span(self.at(place), self.end(place) - self.start(place))
+
+    cdef str text(self, Py_ssize_t place):
+        if self.end(place) == self.start(place):
+            return ""  # most references and nearly all target ids
+        return self.at(place)[: self.end(place) - self.start(place)].decode("utf-8", "surrogatepass")
+
+    cpdef append(self, str text):
+        cdef bytes encoded
+        if text is None:
+            raise TypeError("expected a text, found None")
+        if PyUnicode_IS_ASCII(text):
+            self.add(_span_of(text))
+        else:
+            encoded = text.encode("utf-8", "surrogatepass")
+            self.add(Span(encoded, len(encoded)))
+
+    def extend(self, texts):
+        if not isinstance(texts, Texts):
+            for text in texts:
+                self.append(text)
+            return
+        cdef Texts other = texts
+        cdef Py_ssize_t place, count = len(other), start = self._size
+        if not count:
+            return
+        self.reserve(other._size)
+        memcpy(PyByteArray_AS_STRING(self._data) + start, other.at(0), other._size)
+        self._size += other._size
+        cdef int64 *ends = <int64 *>_grow(self._ends, count)
+        for place in range(count):
+            ends[place] = start + other.end(place)
+
+    def pop(self):
+        if not len(self):
+            raise IndexError("pop from an empty column")
+        text = self.text(len(self) - 1)
+        self.take_back()
+        return text
+
+    def __len__(self):
+        return len(self._ends)
+
+    def __getitem__(self, key):
+        cdef Py_ssize_t place, first, last, step
+        if isinstance(key, slice):
+            first, last, step = key.indices(len(self))
+            if step != 1:
+                raise ValueError("only neighbouring texts")
+            return [self.text(place) for place in range(first, last)]
+        place = key
+        if place < 0:
+            place += len(self)
+        if not 0 <= place < len(self):
+            raise IndexError(f"text {key} of {len(self)}")
+        return self.text(place)
+
+    def fingerprints(self, array key not None):
+        """Those of archive.ids.Key, for ids of at most 64 characters. key: its `numbers`."""
+        assert key.ob_descr.itemsize == 8 and Py_SIZE(key) == 2 * ID_WORDS_MAX + 1
+        cdef const uint64 *numbers = key.data.as_ulonglongs
+        cdef array found = clone(_INT64, len(self), zero=False)
+        cdef uint64 total, mixed
+        cdef Py_ssize_t place, word, size
+        for place in range(len(self)):
+            size, total = self.end(place) - self.start(place), 0
+            for word in range(min((size + 7) // 8, ID_WORDS_MAX)):
+                mixed = _word(self.at(place), size, 8 * word) * numbers[word]
+                total += (mixed ^ mixed >> 32) * numbers[ID_WORDS_MAX + word]
+            total = (total ^ total >> 32) * numbers[2 * ID_WORDS_MAX]
+            found.data.as_longlongs[place] = total ^ total >> 32
+        return found
+
+    def __eq__(self, other):
+        return self[:] == list(other)
+
+    def utf8(self):
+        """All texts, one after the other."""
+        return self.at(0)[: self._size]
+
+    def ends(self):
+        """Where each text ends in `utf8`."""
+        return self._ends[:]
+
+    def lengths(self):
+        """How many characters each text has."""
+        cdef array lengths = clone(_INT32, len(self), zero=False)
+        cdef const char *data = PyByteArray_AS_STRING(self._data)
+        cdef Py_ssize_t place, byte
+        cdef bint is_ascii = _is_ascii(Span(data, self._size))
+        for place in range(len(self)):
+            lengths.data.as_ints[place] = <int32_t>(self.end(place) - self.start(place))
+            if not is_ascii:
+                for byte in range(self.start(place), self.end(place)):
+                    # All bytes of a character but the first are 0b10xxxxxx.
+                    lengths.data.as_ints[place] -= data[byte] & 0xC0 == 0x80
+        return lengths
+
+    cdef inline bytes encoded(self, Py_ssize_t place):
+        return self.at(place)[: self.end(place) - self.start(place)]
+
+    cdef inline bint is_less(self, Py_ssize_t place, Py_ssize_t other) noexcept:
+        cdef Py_ssize_t size = self.end(place) - self.start(place), other_size = self.end(other) - self.start(other)
+        cdef int order = memcmp(self.at(place), self.at(other), min(size, other_size))
+        return order < 0 or (order == 0 and size < other_size)
+
+    def extremes(self, Py_ssize_t first, Py_ssize_t last):
+        """The least and the greatest of the texts [first, last), at least one, as UTF-8."""
+        assert 0 <= first < last <= len(self)
+        cdef Py_ssize_t place, least = first, greatest = first
+        if self.start(first) == self.end(last - 1):
+            return b"", b""
+        for place in range(first + 1, last):
+            if self.is_less(greatest, place):
+                greatest = place
+            elif self.is_less(place, least):
+                least = place
+        return self.encoded(least), self.encoded(greatest)
+
+    def packed(self):
+        """The same bytes as digest.packed_texts gives for a list: the lengths in characters, then the texts."""
+        return b"".join((array("i", [len(self)]), self.lengths(), memoryview(self._data)[: self._size]))
+
+    def as_msgpack(self, Py_ssize_t first, Py_ssize_t last):
+        """The same bytes as msgspec gives for a list of the texts [first, last)."""
+        assert 0 <= first <= last <= len(self)
+        cdef bytearray made = bytearray(self.start(last) - self.start(first) + 3 * (last - first + 1))
+        cdef char *to = _put_head(PyByteArray_AS_STRING(made), last - first, 0x90 if last - first < 16 else 0xDC)
+        cdef Py_ssize_t place, size
+        for place in range(first, last):
+            size = self.end(place) - self.start(place)
+            to = _put_head(to, size, 0xA0 if size < 32 else 0xD9 if size < 256 else 0xDA)
+            if size:
+                memcpy(to, self.at(place), size)
+                to += size
+        PyByteArray_Resize(made, to - PyByteArray_AS_STRING(made))
+        return made
+
+
+cdef inline char *_put_head(char *to, Py_ssize_t size, uint8_t kind) except NULL:
+    """Writes how a text or an array of msgpack begins. Returns the place after that."""
+    assert size <= 0xFFFF
+    if kind <= 0xA0:
+        to[0] = <char>(kind | size)
+        return to + 1
+    if kind == 0xD9:
+        to[0], to[1] = <char>kind, <char>size
+        return to + 2
+    to[0], to[1], to[2] = <char>kind, <char>(size >> 8), <char>size
+    return to + 3
+
+
+def selected(column, const uint8_t[::1] is_kept not None):
+    """As itertools.compress, from one column to a new one of its type."""
+    assert len(column) == len(is_kept)
+    cdef Py_ssize_t place, size, count = 0
+    cdef Texts texts
+    if isinstance(column, Texts):
+        texts = Texts()
+        for place in range(len(is_kept)):
+            if is_kept[place]:
+                texts.add((<Texts>column).span(place))
+        return texts
+    cdef array numbers = column
+    for place in range(len(is_kept)):
+        count += is_kept[place] != 0
+    cdef array kept = clone(numbers, count, zero=False)
+    size, count = numbers.ob_descr.itemsize, 0
+    for place in range(len(is_kept)):
+        if is_kept[place]:
+            memcpy(kept.data.as_chars + count * size, numbers.data.as_chars + place * size, size)
+            count += 1
+    return kept
+
+
+cdef object _int_of(wide number):
+    cdef object high = <int64>(number >> 64)
+    return <int64>number if -AMOUNT_MAX <= number <= AMOUNT_MAX else (high << 64) + <uint64>number
+
+
+def sum_of(array amounts not None):
+    """As `sum`, for a column of 64 bits."""
+    assert amounts.ob_descr.itemsize == 8
+    cdef Py_ssize_t place
+    cdef wide found = 0
+    for place in range(Py_SIZE(amounts)):
+        found += amounts.data.as_longlongs[place]
+    return _int_of(found)

@@ -1,0 +1,369 @@
+# The checks of transfers and their chains, as ledger/create_transfers.py and ledger/batches.py. Part of applying.pyx.
+
+# The results that are given here, of CreateTransferResult. Where another one may be due, Python is asked.
+cdef enum:
+    ASK = 255
+    CREATED = 0
+    LINKED_EVENT_FAILED = 1
+    EXISTS = 19
+    ID_ALREADY_FAILED = 20
+    DEBIT_ACCOUNT_NOT_FOUND = 34
+    CREDIT_ACCOUNT_NOT_FOUND = 35
+    PENDING_TRANSFER_NOT_FOUND = 38
+    EXCEEDS_PENDING_TRANSFER_AMOUNT = 44
+    PENDING_TRANSFER_ALREADY_POSTED = 46
+    PENDING_TRANSFER_ALREADY_VOIDED = 47
+    PENDING_TRANSFER_EXPIRED = 48
+    REVERSED_TRANSFER_NOT_FOUND = 49
+    EXCEEDS_REVERSIBLE_AMOUNT = 51
+    DEBIT_ACCOUNT_FROZEN = 56
+    CREDIT_ACCOUNT_FROZEN = 57
+    DEBIT_ACCOUNT_ALREADY_CLOSED = 58
+    CREDIT_ACCOUNT_ALREADY_CLOSED = 59
+    EXCEEDS_CREDITS = 67
+    EXCEEDS_DEBITS = 68
+
+
+cdef inline bint _names(int32_t named, int32_t account) noexcept:
+    return named == account or named == UNNAMED
+
+
+cdef inline int _check_open(Balances *of, Row *row) noexcept:
+    cdef uint8_t of_debit = of.guards[row.debit], of_credit = of.guards[row.credit]
+    if (of_debit | of_credit) & FROZEN:
+        return DEBIT_ACCOUNT_FROZEN if of_debit & FROZEN else CREDIT_ACCOUNT_FROZEN
+    if (of_debit | of_credit) & CLOSED:
+        return DEBIT_ACCOUNT_ALREADY_CLOSED if of_debit & CLOSED else CREDIT_ACCOUNT_ALREADY_CLOSED
+    return CREATED
+
+
+cdef inline int _check_room(Balances *of, Row *row) noexcept:
+    cdef int32_t dr = row.debit, cr = row.credit
+    cdef wide debits = <wide>of.debits_pending[dr] + of.debits_posted[dr] + row.amount
+    cdef wide credits = <wide>of.credits_pending[cr] + of.credits_posted[cr] + row.amount
+    if debits > AMOUNT_MAX or credits > AMOUNT_MAX or <wide>row.timeout_s * NANOSECONDS + row.timestamp > AMOUNT_MAX:
+        return ASK
+    if of.guards[dr] & LIMITS_DEBITS and debits > <wide>of.credits_posted[dr] + of.limits[dr]:
+        return EXCEEDS_CREDITS
+    return EXCEEDS_DEBITS if of.guards[cr] & LIMITS_CREDITS and credits > of.debits_posted[cr] else CREATED
+
+
+cdef inline void _balance(Balances *of, Row *row) noexcept:
+    cdef int32_t dr = row.debit, cr = row.credit
+    cdef wide room
+    if row.flags & BALANCING_DEBIT:
+        room = <wide>of.credits_posted[dr] + of.limits[dr] - of.debits_posted[dr] - of.debits_pending[dr]
+        if room < row.amount:
+            row.amount = <int64>room if room > 0 else 0
+    if row.flags & BALANCING_CREDIT:
+        room = <wide>of.debits_posted[cr] - of.credits_posted[cr] - of.credits_pending[cr]
+        if room < row.amount:
+            row.amount = <int64>room if room > 0 else 0
+
+
+@cython.final
+cdef class Engine(Tables):
+    """Applies TransferCommands to one Books, and expires its pending transfers.
+
+    ask: batches.create_events with the books' TransferCreator. is_recorded: create_transfers.RECORDED.
+    answered: how many transfers got their result here, without Python.
+    _command, _version, _results: of the command that is being applied.
+    """
+
+    cdef object _ask, _accounts
+    cdef tuple _is_recorded
+    cdef list _currencies, _results
+    cdef dict _failed_ids, _recalled
+    cdef TransferCommand _command
+    cdef int _version
+    cdef bint _has_one_currency
+    cdef readonly int64 answered
+
+    def __init__(self, books, ask, tuple is_recorded not None):
+        Tables.__init__(self, books)
+        self._ask, self._is_recorded = ask, is_recorded
+        self._accounts, self._currencies = books.accounts, books.accounts.currencies
+        self._failed_ids, self._recalled = books.failed_ids, books.transfers.recalled
+
+    def ids_to_recall(self, TransferCommand command not None):
+        """The ids of its transfers, and those of their targets that are not in memory. None is empty."""
+        cdef Texts ids = Texts()
+        cdef Event *event
+        cdef Py_ssize_t place
+        cdef Row row
+        ids.reserve(command._id_bytes)
+        _reserve(ids._ends, command._count)
+        for place in range(command._count):
+            if command._events[place].id.size:
+                ids.add(command.span(command._events[place].id))
+        if not command._target_bytes:
+            return ids
+        self._begin()
+        for place in range(command._count):
+            if place + AHEAD < command._count:
+                prefetch(self._rows.slot(command._events[place + AHEAD].target_fingerprint))
+            event = &command._events[place]
+            if event.target_id.size and not self._find(event.target_fingerprint, command.span(event.target_id), &row):
+                ids.add(command.span(event.target_id))
+        self._end()
+        return ids
+
+    def release_due(self, int64 time, Py_ssize_t count_max):
+        """Books.release_due."""
+        cdef Deadline *due = self._deadlines.earliest()
+        cdef Row row, pending
+        cdef Py_ssize_t count = 0
+        if due == NULL or due.at > time:
+            return
+        self._begin()
+        while due != NULL and due.at <= time and count < count_max:
+            self._read_pending(due.slot, &pending)
+            row.id = row.reference = Span(NULL, 0)
+            row.debit, row.credit, row.amount = pending.debit, pending.credit, pending.amount
+            row.timestamp, row.code, row.flags, row.timeout_s = time, 0, EXPIRY, 0
+            self._enter(&row, &pending, 0)
+            count += 1
+            due = self._deadlines.earliest()
+        self._transfers.expiries += count
+        self._transfers.last_expiry_at = time
+        self._end()
+
+    def create(self, TransferCommand command not None, int version):
+        """Tries all transfers of the command. Returns one result number each."""
+        cdef Py_ssize_t first = 0, size
+        cdef list results = [CREATED] * command._count
+        self._command, self._version, self._results = command, version, results
+        self._has_one_currency = len(self._accounts.shared_currencies) == 1
+        self._find_accounts()
+        self._begin()
+        self._open.reserve(command)
+        self._rows.reserve(command._count)
+        for size in command.sizes:
+            self._create_request(first, first + size)
+            first += size
+        self._end()
+        self._command = self._results = None
+        return results
+
+    cdef int _find_accounts(self) except -1:
+        cdef TransferCommand command = self._command
+        cdef Names names = self._accounts.names
+        cdef Event *event
+        cdef Py_ssize_t place
+        cdef int step
+        if names._count != len(self._currencies):
+            names.update(self._accounts.ids)
+        for place in range(command._count):
+            if place + AHEAD < command._count and names._count > CACHED_NAMES:
+                for step in range(3):
+                    event = &command._events[place + AHEAD - step * (AHEAD // 3)]
+                    names.prefetch(event.debit_fingerprint, step)
+                    names.prefetch(event.credit_fingerprint, step)
+            event = &command._events[place]
+            event.debit = event.credit = UNNAMED
+            if event.debit_account.size:
+                event.debit = names.row_of(event.debit_fingerprint, command.span(event.debit_account))
+            if event.credit_account.size:
+                event.credit = names.row_of(event.credit_fingerprint, command.span(event.credit_account))
+        return 0
+
+    cdef inline void _prefetch(self, Py_ssize_t place) noexcept:
+        """Loads what the transfers after this one need."""
+        if place + AHEAD >= self._command._count:
+            return
+        cdef Event *event = &self._command._events[place + AHEAD]
+        cdef int step
+        prefetch(self._rows.slot(event.fingerprint))
+        prefetch(self._rows.slot(event.target_fingerprint))
+        if event.debit >= 0 and event.credit >= 0:
+            prefetch(&self._of.guards[event.debit])
+            prefetch(&self._of.guards[event.credit])
+            prefetch(&self._of.debits_pending[event.debit])
+            prefetch(&self._of.debits_posted[event.debit])
+            prefetch(&self._of.credits_pending[event.credit])
+            prefetch(&self._of.credits_posted[event.credit])
+        for step in range(3):
+            _prefetch_history(self._histories, (event - step * (AHEAD // 3)).debit, step)
+            _prefetch_history(self._histories, (event - step * (AHEAD // 3)).credit, step)
+
+    # Chains. A transfer that is not linked is a chain of one.
+
+    cdef int _create_request(self, Py_ssize_t first, Py_ssize_t end) except -1:
+        cdef Event *events = self._command._events
+        cdef Py_ssize_t last
+        if first < end and events[first].flags & IMPORTED:
+            return self._hand_over(first, end, True)
+        while first < end:
+            last = first
+            while last < end and events[last].flags & LINKED:
+                last += 1
+            if last < end and self._try_chain(first, last + 1):
+                self.answered += last + 1 - first
+            else:
+                self._hand_over(first, min(last + 1, end), False)
+            first = last + 1
+        return 0
+
+    cdef int _hand_over(self, Py_ssize_t first, Py_ssize_t end, bint is_import) except -1:
+        self._end()
+        results = self._ask(self._command.decoded(first, end), self._command.time + first, is_import=is_import)
+        assert len(results) == end - first
+        self._results[first:end] = results
+        return self._begin()
+
+    cdef inline bint _try_chain(self, Py_ssize_t first, Py_ssize_t end) except -1:
+        """Applies the whole chain or nothing. Returns False, with nothing done, if Python must decide."""
+        cdef Event *events = self._command._events
+        cdef int64 last_timestamp = self._last_timestamp
+        cdef Py_ssize_t place, failed
+        cdef int result = CREATED
+        for failed in range(first, end):
+            self._prefetch(failed)
+            result = self._create(&events[failed], self._command.time + failed)
+            if result != CREATED:
+                break
+        else:
+            return True
+        for place in range(failed - 1, first - 1, -1):
+            self._take_back(events[place].fingerprint)
+        self._last_timestamp = last_timestamp
+        if result == ASK:
+            return False
+        if result == EXISTS and failed == first:
+            return self._try_repeated(first, end)
+        for place in range(first, end):
+            self._results[place] = result if place == failed else LINKED_EVENT_FAILED
+        if self._is_recorded[result]:
+            self._books.record_failure(self._command.text(events[failed].id))
+        return True
+
+    cdef bint _try_repeated(self, Py_ssize_t first, Py_ssize_t end) except -1:
+        """Answers a chain whose first transfer exists, if all others do."""
+        cdef Event *event
+        cdef Py_ssize_t place
+        cdef Row found
+        for place in range(first + 1, end):
+            self._prefetch(place)
+            event = &self._command._events[place]
+            if not self._is_ours(event) or not self._find(event.fingerprint, self._command.span(event.id), &found):
+                return False
+            if not self._repeats(event, &found):
+                return False
+        for place in range(first, end):
+            self._results[place] = EXISTS
+        return True
+
+    # One transfer. The checks are in the order of the results.
+
+    cdef inline bint _is_ours(self, Event *event) noexcept:
+        """Version 1 has other rules for targets, and for overflows, which Python handles anyway."""
+        return event.is_usual and not (self._version == 1 and event.target_id.size)
+
+    cdef inline int _create(self, Event *event, int64 time) except -1:
+        """Enters the transfer, or returns why not, or ASK."""
+        cdef Row row, target
+        cdef int result
+        if not self._is_ours(event):
+            return ASK
+        if self._find(event.fingerprint, self._command.span(event.id), &row):
+            return EXISTS if self._repeats(event, &row) else ASK
+        if self._failed_ids or self._recalled:
+            id_ = self._command.text(event.id)
+            if self._recalled and id_ in self._recalled:
+                return ASK
+            if id_ in self._failed_ids:
+                return ID_ALREADY_FAILED
+        row.id, row.reference = self._command.span(event.id), self._command.span(event.reference)
+        row.debit, row.credit, row.amount, row.timestamp = event.debit, event.credit, event.amount, time
+        row.code, row.flags, row.timeout_s = event.code, event.flags, event.timeout_s
+        if not event.target_id.size:
+            result = self._check_transfer(event, &row)
+        elif self._find(event.target_fingerprint, self._command.span(event.target_id), &target):
+            result = self._check_targeted(event, &row, &target)
+        elif self._recalled and self._command.text(event.target_id) in self._recalled:
+            return ASK
+        else:
+            return REVERSED_TRANSFER_NOT_FOUND if event.flags & REVERSAL else PENDING_TRANSFER_NOT_FOUND
+        if result == CREATED:
+            self._enter(&row, &target if event.target_id.size else NULL, event.fingerprint)
+        return result
+
+    cdef inline bint _has_currency(self, Event *event, int32_t account) except -1:
+        """Whether the event names the account's currency, or none."""
+        if not event.currency.size:
+            return True
+        cdef str currency = self._currencies[account]
+        return PyUnicode_IS_ASCII(currency) and _is_same(_span_of(currency), self._command.span(event.currency))
+
+    cdef bint _repeats(self, Event *event, Row *found) except -1:
+        """Whether TransferCreator.find_existing is known to say EXISTS."""
+        cdef Span reference = self._command.span(event.reference), target_id = self._command.span(event.target_id)
+        cdef Row target
+        if event.flags != found.flags or event.timeout_s != found.timeout_s or not _is_same(target_id, found.target_id):
+            return False
+        if not (_names(event.debit, found.debit) and _names(event.credit, found.credit)):
+            return False
+        if event.flags & BALANCING:
+            if found.amount > event.amount:
+                return False
+        elif found.amount != (found.target_amount if event.amount == NO_AMOUNT else event.amount):
+            return False
+        if not self._has_currency(event, found.debit):
+            return False
+        if _is_same(reference, found.reference) and event.code == found.code:
+            return True
+        if not target_id.size or not self._find(event.target_fingerprint, target_id, &target):
+            return False
+        return (
+            _is_same(reference if reference.size else target.reference, found.reference)
+            and (event.code or target.code) == found.code
+        )
+
+    cdef inline int _check_transfer(self, Event *event, Row *row) except -1:
+        if row.debit == UNKNOWN or row.credit == UNKNOWN:
+            return DEBIT_ACCOUNT_NOT_FOUND if row.debit == UNKNOWN else CREDIT_ACCOUNT_NOT_FOUND
+        # There is one object for each currency.
+        if not self._has_one_currency and self._currencies[row.debit] is not self._currencies[row.credit]:
+            return ASK
+        if not self._has_currency(event, row.debit):
+            return ASK
+        if row.flags & BALANCING:
+            _balance(&self._of, row)
+        return _check_open(&self._of, row) or _check_room(&self._of, row)
+
+    cdef int _check_targeted(self, Event *event, Row *row, Row *target) except -1:
+        """A post, void or reversal. Fills in the row what the event leaves to its target."""
+        if not self._has_currency(event, target.debit):
+            return ASK
+        if row.amount == NO_AMOUNT:
+            row.amount = target.amount
+        if not row.reference.size:
+            row.reference = target.reference
+        row.code = row.code or target.code
+        if not row.flags & REVERSAL:
+            return self._check_settlement(event, row, target)
+        row.debit, row.credit = target.credit, target.debit
+        if target.flags & (PENDING | VOID):
+            return ASK
+        if row.amount > target.amount - <int64>self._reversed.of(target.row):
+            return EXCEEDS_REVERSIBLE_AMOUNT
+        return _check_open(&self._of, row) or _check_room(&self._of, row)
+
+    cdef inline int _check_settlement(self, Event *event, Row *row, Row *target) except -1:
+        row.debit, row.credit = target.debit, target.credit
+        if not target.flags & PENDING or row.code != target.code:
+            return ASK
+        if not (_names(event.debit, target.debit) and _names(event.credit, target.credit)):
+            return ASK
+        if row.amount > target.amount:
+            return EXCEEDS_PENDING_TRANSFER_AMOUNT
+        if row.flags & VOID and row.amount < target.amount:
+            return ASK
+        cdef uint8_t status = self._deadlines.status(target.link)[0]
+        if status == POSTED or status == VOIDED:
+            return PENDING_TRANSFER_ALREADY_POSTED if status == POSTED else PENDING_TRANSFER_ALREADY_VOIDED
+        if status == EXPIRED or (
+            target.timeout_s and <wide>target.timeout_s * NANOSECONDS + target.timestamp <= row.timestamp
+        ):
+            return PENDING_TRANSFER_EXPIRED
+        return _check_open(&self._of, row) if row.flags & POST else CREATED

@@ -1,0 +1,336 @@
+# Tables in place of dicts and a heap. Part of applying.pyx.
+#
+# The fingerprint of a text is Python's own keyed hash; equal ones are told apart by the texts.
+
+cdef struct Slot:
+    uint64 fingerprint
+    int64 number  # the row + 1; 0 marks a free slot
+
+
+cdef class RowTable:
+    """fingerprint -> rows. Several texts may have the same fingerprint; each has its own slot.
+
+    _slots: a power of two of them, at most 5/8 in use. The fingerprint says where the search for a row begins; it goes on
+        to the following slots, and ends at the first free one.
+    """
+
+    cdef bytearray _slots
+    cdef uint64 _mask
+    cdef Py_ssize_t _count
+
+    def __cinit__(self):
+        self._slots = bytearray(1024 * sizeof(Slot))
+        self._mask = 1023
+
+    def __len__(self):
+        return self._count
+
+    cdef inline Slot *slot(self, uint64 place) noexcept:
+        return <Slot *>PyByteArray_AS_STRING(self._slots) + (place & self._mask)
+
+    cdef int reserve(self, Py_ssize_t more) except -1:
+        """Makes room for so many more rows."""
+        cdef uint64 place, old_mask = self._mask
+        cdef bytearray old = self._slots
+        cdef Slot *slots = <Slot *>PyByteArray_AS_STRING(old)
+        cdef uint64 size = old_mask + 1
+        while <uint64>(self._count + more) * 8 > size * 5:
+            size *= 2
+        if size == old_mask + 1:
+            return 0
+        self._slots = bytearray(size * sizeof(Slot))
+        self._mask = size - 1
+        self._count = 0
+        for place in range(old_mask + 1):
+            if slots[place].number:
+                self.put(slots[place].fingerprint, slots[place].number - 1)
+        return 0
+
+    cdef inline void put(self, uint64 fingerprint, int64 row) noexcept:
+        """Adds a row. There must be room."""
+        cdef uint64 place = fingerprint
+        while self.slot(place).number:
+            place += 1
+        self.slot(place).fingerprint = fingerprint
+        self.slot(place).number = row + 1
+        self._count += 1
+
+    cdef inline bint has(self, uint64 fingerprint) noexcept:
+        """Whether any row has the fingerprint."""
+        cdef uint64 place = fingerprint
+        while self.slot(place).number:
+            if self.slot(place).fingerprint == fingerprint:
+                return True
+            place += 1
+        return False
+
+    cdef Slot *slot_of(self, uint64 fingerprint, int64 row) except NULL:
+        cdef uint64 place = fingerprint
+        while self.slot(place).number != row + 1 or self.slot(place).fingerprint != fingerprint:
+            if not self.slot(place).number:
+                raise KeyError(row)
+            place += 1
+        return self.slot(place)
+
+    cdef int remove(self, uint64 fingerprint, int64 row) except -1:
+        """Frees the row's slot, and moves later rows back so that no search ends there."""
+        cdef Slot *slots = self.slot(0)
+        cdef uint64 free = self.slot_of(fingerprint, row) - slots
+        cdef uint64 place = free
+        while True:
+            place = (place + 1) & self._mask
+            if not slots[place].number:
+                break
+            if (place - slots[place].fingerprint) & self._mask >= (place - free) & self._mask:
+                slots[free] = slots[place]
+                free = place
+        slots[free].number = 0
+        self._count -= 1
+        return 0
+
+
+cdef class IdRows(RowTable):
+    """transfer id -> row. ledger/id_rows.py adds the other methods of a mapping.
+
+    id_of: returns the id of a row.
+    """
+
+    cdef readonly object id_of
+
+    def __init__(self, id_of):
+        self.id_of = id_of
+
+    cdef Slot *find(self, str id_) except? NULL:
+        """The slot of the id, or NULL."""
+        if not PyUnicode_IS_ASCII(id_):
+            return NULL
+        cdef uint64 fingerprint = hash_of(PyUnicode_1BYTE_DATA(id_), PyUnicode_GET_LENGTH(id_))
+        cdef uint64 place = fingerprint
+        while self.slot(place).number:
+            if self.slot(place).fingerprint == fingerprint and self.id_of(self.slot(place).number - 1) == id_:
+                return self.slot(place)
+            place += 1
+        return NULL
+
+    def __contains__(self, str id_ not None):
+        return self.find(id_) != NULL
+
+    def get(self, str id_ not None, default=None):
+        cdef Slot *slot = self.find(id_)
+        return default if slot == NULL else slot.number - 1
+
+    def __getitem__(self, str id_ not None):
+        cdef Slot *slot = self.find(id_)
+        if slot == NULL:
+            raise KeyError(id_)
+        return slot.number - 1
+
+    def __setitem__(self, str id_ not None, int64 row):
+        cdef Slot *slot = self.find(id_)
+        if slot != NULL:
+            slot.number = row + 1
+            return
+        if not PyUnicode_IS_ASCII(id_):
+            raise ValueError(f"{id_!r} is no transfer id")
+        self.reserve(1)
+        self.put(hash_of(PyUnicode_1BYTE_DATA(id_), PyUnicode_GET_LENGTH(id_)), row)
+
+    def __delitem__(self, str id_ not None):
+        cdef Slot *slot = self.find(id_)
+        if slot == NULL:
+            raise KeyError(id_)
+        self.remove(slot.fingerprint, slot.number - 1)
+
+    def rows(self):
+        """All rows, in no order."""
+        cdef uint64 place
+        return [self.slot(place).number - 1 for place in range(self._mask + 1) if self.slot(place).number]
+
+    def remember(self, Texts ids not None, int64 first):
+        """Adds the ids of consecutive rows. first: the first row. Returns how many of the rows have one."""
+        cdef Py_ssize_t place, count = 0
+        cdef uint64 fingerprint
+        self.reserve(len(ids))
+        for place in range(len(ids)):
+            if ids.end(place) == ids.start(place):
+                continue
+            count += 1
+            fingerprint = hash_of(ids.at(place), ids.end(place) - ids.start(place))
+            if self.has(fingerprint) or not _is_ascii(ids.span(place)):
+                self[ids.text(place)] = first + place
+            else:
+                self.put(fingerprint, first + place)
+        return count
+
+    def forget(self, Texts ids not None, const int64[::1] rows not None):
+        """Removes these ids, which have these rows. Skips empty ones."""
+        cdef uint64 fingerprints[AHEAD]
+        cdef Py_ssize_t count = len(ids), place
+        assert count == len(rows)
+        for place in range(count + AHEAD):
+            if place >= AHEAD and ids.end(place - AHEAD) > ids.start(place - AHEAD):
+                self.remove(fingerprints[place % AHEAD], rows[place - AHEAD])
+            if place < count:
+                fingerprints[place % AHEAD] = hash_of(ids.at(place), ids.end(place) - ids.start(place))
+                prefetch(self.slot(fingerprints[place % AHEAD]))
+
+
+@cython.final
+cdef class Names(RowTable):
+    """account id -> row, for the accounts that `update` was told of."""
+
+    cdef Texts _texts
+
+    def __cinit__(self):
+        self._texts = Texts()
+
+    def update(self, list ids not None):
+        """Takes in accounts that were opened since the last call. ids: of all accounts, by row."""
+        cdef Py_ssize_t row
+        self.reserve(len(ids) - len(self._texts))
+        for row in range(len(self._texts), len(ids)):
+            self._texts.append(ids[row])
+            self.put(hash_of(self._texts.at(row), self._texts.end(row) - self._texts.start(row)), row)
+
+    cdef inline void prefetch(self, uint64 fingerprint, int step) noexcept:
+        """Loads what `row_of` will read, in three steps: each says where the next one is."""
+        cdef uint64 place = fingerprint
+        if step == 0:
+            prefetch(self.slot(place))
+            prefetch(self.slot(place + 3))
+            return
+        while self.slot(place).number and self.slot(place).fingerprint != fingerprint:
+            place += 1
+        cdef int64 row = self.slot(place).number - 1
+        if row > 0 and step == 1:
+            prefetch(self._texts._ends.data.as_longlongs + row - 1)
+            prefetch(self._texts._ends.data.as_longlongs + row)
+        elif row > 0:
+            prefetch(self._texts.at(row))
+            prefetch(self._texts.at(row + 1))
+
+    cdef inline int32_t row_of(self, uint64 fingerprint, Span name) noexcept:
+        """UNKNOWN for an unknown account."""
+        cdef uint64 place = fingerprint
+        cdef int64 row
+        while self.slot(place).number:
+            row = self.slot(place).number - 1
+            if self.slot(place).fingerprint == fingerprint and _is_same(self._texts.span(row), name):
+                return <int32_t>row
+            place += 1
+        return UNKNOWN
+
+
+def row_numbers(int64 first, int64 end):
+    """As array("q", range(first, end))."""
+    cdef array rows = clone(_INT64, max(0, end - first), zero=False)
+    cdef Py_ssize_t place
+    for place in range(Py_SIZE(rows)):
+        rows.data.as_longlongs[place] = first + place
+    return rows
+
+
+cdef struct Deadline:
+    int64 at, slot
+
+
+cdef inline bint _is_earlier(Deadline one, Deadline other) noexcept:
+    return one.at < other.at or (one.at == other.at and one.slot < other.slot)
+
+
+@cython.final
+cdef class Deadlines:
+    """As ledger.pendings.Deadlines. _cells: the heap, two cells to a Deadline."""
+
+    cdef array _cells, _statuses
+    cdef int64 _first_slot
+
+    def __init__(self, array statuses not None, int64 first_slot):
+        self._cells, self._statuses, self._first_slot = clone(_INT64, 0, zero=False), statuses, first_slot
+
+    def __len__(self):
+        return Py_SIZE(self._cells) // 2
+
+    cdef inline Deadline *_heap(self) noexcept:
+        return <Deadline *>self._cells.data.as_voidptr
+
+    cdef inline uint8_t *status(self, int64 slot) except NULL:
+        assert 0 <= slot - self._first_slot < Py_SIZE(self._statuses)
+        return self._statuses.data.as_uchars + (slot - self._first_slot)
+
+    cpdef int add(self, int64 at, int64 slot) except -1:
+        cdef Py_ssize_t place = Py_SIZE(self._cells) // 2
+        cdef Deadline added = Deadline(at, slot)
+        _grow(self._cells, 2)
+        cdef Deadline *heap = self._heap()
+        while place and _is_earlier(added, heap[(place - 1) // 2]):
+            heap[place] = heap[(place - 1) // 2]
+            place = (place - 1) // 2
+        heap[place] = added
+        return 0
+
+    cpdef int take_back(self, int64 slot) except -1:
+        _shorten(self._cells, 2)
+        cdef Py_ssize_t place = Py_SIZE(self._cells) // 2
+        cdef Deadline *heap = self._heap()
+        cdef Deadline moved = heap[place], above
+        while moved.slot != slot:
+            assert place
+            place = (place - 1) // 2
+            above = heap[place]
+            heap[place] = moved
+            moved = above
+        return 0
+
+    cdef Deadline *earliest(self) except? NULL:
+        """That of an open slot, or NULL."""
+        cdef Deadline *heap = self._heap()
+        cdef Py_ssize_t place, below, count = Py_SIZE(self._cells) // 2
+        while count and self.status(heap[0].slot)[0] != PENDING_OPEN:
+            count -= 1
+            place, below = 0, 1
+            while below < count:
+                below += below + 1 < count and _is_earlier(heap[below + 1], heap[below])
+                if _is_earlier(heap[count], heap[below]):
+                    break
+                heap[place] = heap[below]
+                place, below = below, 2 * below + 1
+            heap[place] = heap[count]
+            _shorten(self._cells, 2)
+        return heap if count else NULL
+
+    def first(self):
+        cdef Deadline *found = self.earliest()
+        return None if found == NULL else (found.at, found.slot)
+
+    def due(self, int64 time):
+        cdef Deadline *heap = self._heap()
+        cdef Py_ssize_t place
+        found = []
+        for place in range(len(self)):
+            if heap[place].at <= time and self.status(heap[place].slot)[0] == PENDING_OPEN:
+                found.append((heap[place].at, heap[place].slot))
+        return sorted(found)
+
+    def drop_ended(self):
+        cdef array old = self._cells
+        cdef Deadline *heap = self._heap()
+        cdef Py_ssize_t place
+        self._cells = clone(_INT64, 0, zero=False)
+        for place in range(Py_SIZE(old) // 2):
+            if self.status(heap[place].slot)[0] == PENDING_OPEN:
+                self.add(heap[place].at, heap[place].slot)
+
+
+def open_among(cells, const uint8_t[::1] statuses not None, int64 first_slot):
+    """As Pendings.open_among."""
+    cdef const uint16_t[::1] flags = cells.flags
+    cdef const int64[::1] links = cells.links
+    cdef bytearray found = bytearray(len(flags))
+    cdef Py_ssize_t place
+    assert len(flags) == len(links)
+    for place in range(len(flags)):
+        if flags[place] & PENDING:
+            assert 0 <= links[place] - first_slot < len(statuses)
+            found[place] = statuses[links[place] - first_slot] == PENDING_OPEN
+    return found
