@@ -12,7 +12,7 @@ from raftpay.ledger.accounts import CLOSED, Accounts
 from raftpay.ledger.histories import Histories
 from raftpay.ledger.movements import Movements
 from raftpay.ledger.pendings import EXPIRED, EXPIRIES_PER_COMMAND_MAX, POSTED, VOIDED, Pendings
-from raftpay.ledger.sealed import Movement
+from raftpay.ledger.row import Movement
 from raftpay.ledger.totals import Totals
 from raftpay.ledger.transfers import EXPIRY, KINDS, NO_LINK, PENDING, POST, REVERSAL, VOID, balance_change
 from raftpay.ledger.types import Access, Account, Transfer, TransferFlag

@@ -21,7 +21,7 @@ from raftpay.ledger.books import CLOSING, IMPORTED, Books
 from raftpay.ledger.forms import is_amount, is_code, is_id, is_reference
 from raftpay.ledger.pendings import EXPIRED, NANOSECONDS, POSTED, VOIDED, expiry_of
 from raftpay.ledger.results import CreateTransferResult, Result, ResultClass
-from raftpay.ledger.sealed import Movement
+from raftpay.ledger.row import Movement
 from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import AMOUNT_MAX, COMMAND_VERSION, TIME_MAX, Transfer, TransferFlag
 

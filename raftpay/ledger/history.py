@@ -13,14 +13,8 @@ from msgspec import structs
 
 from raftpay.ledger.books import Books
 from raftpay.ledger.recent import RecentHistory
-from raftpay.ledger.sealed import (
-    AccountRow,
-    AccountRows,
-    FailedId,
-    Movement,
-    RowQuery,
-    SealedHistory,
-)
+from raftpay.ledger.row import Movement
+from raftpay.ledger.sealed import AccountRow, AccountRows, FailedId, RowQuery, SealedHistory
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import Command, CreateTransfers
 

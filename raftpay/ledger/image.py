@@ -11,6 +11,7 @@ Only ledger.py calls this. restoring.py reads images back.
 
 from array import array
 from collections.abc import Iterator, Sequence
+from itertools import compress
 from typing import Final, cast
 
 from msgspec import Raw, Struct, msgpack, structs
@@ -37,7 +38,7 @@ from raftpay.ledger.image_format import (
     packed_message,
     spans,
 )
-from raftpay.ledger.pendings import PENDING_OPEN
+from raftpay.ledger.pendings import Pendings
 from raftpay.ledger.reversed_amounts import pairs_of
 from raftpay.ledger.row import Movement, columns_of
 from raftpay.ledger.transfers import Block
@@ -152,14 +153,15 @@ class LedgerImage:
 
     def _open_remains(self, row_version: int) -> Iterator[RemainsPart]:
         """There may be a million of them in every image, so they are encoded straight from their columns."""
-        statuses, first = self._statuses, self._first_slot
+        pendings = Pendings(self._first_slot)
+        pendings.statuses = self._statuses
         pieces, count = list[bytes](), 0
         for part in self._remains:
             columns = (part.rows, *part.cells.all[: len(columns_of(row_version))])
-            places = [place for place, slot in enumerate(part.cells.links) if statuses[slot - first] == PENDING_OPEN]
+            places = array("q", compress(range(len(part)), pendings.open_among(part.cells)))
             while places:
                 some, places = places[: PART_ROWS - count], places[PART_ROWS - count :]
-                pieces.append(_packed_rows(columns, array("q", some)))
+                pieces.append(_packed_rows(columns, some))
                 count += len(some)
                 if count == PART_ROWS:
                     yield _remains_part(pieces, count)

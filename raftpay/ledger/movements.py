@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from raftpay.ledger.id_rows import id_rows
 from raftpay.ledger.remains import Remains
 from raftpay.ledger.reversed_amounts import ReversedAmounts
-from raftpay.ledger.sealed import Movement
+from raftpay.ledger.row import Movement
 from raftpay.ledger.transfers import PENDING, Block
 
 

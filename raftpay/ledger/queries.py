@@ -24,7 +24,8 @@ from raftpay.ledger.records import (
     TransferQuery,
     TransferRecord,
 )
-from raftpay.ledger.sealed import AccountRow, AccountRows, Movement, RowQuery
+from raftpay.ledger.row import Movement
+from raftpay.ledger.sealed import AccountRow, AccountRows, RowQuery
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import PENDING
 from raftpay.ledger.types import TIME_MAX

@@ -4,7 +4,8 @@ from bisect import bisect_left
 from collections.abc import Iterator
 
 from raftpay.ledger.books import Books
-from raftpay.ledger.sealed import AccountRow, AccountRows, Balances, Movement, RowQuery
+from raftpay.ledger.row import Movement
+from raftpay.ledger.sealed import AccountRow, AccountRows, Balances, RowQuery
 from raftpay.ledger.transfers import EXPIRY, Block
 
 _NOT_ASKED_FOR: Balances = (0, 0, 0, 0)

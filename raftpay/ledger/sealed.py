@@ -22,8 +22,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from raftpay.ledger.records import Direction
-from raftpay.ledger.row import Cells
-from raftpay.ledger.row import Movement as Movement
+from raftpay.ledger.row import Cells, Movement
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import TIME_MAX
 

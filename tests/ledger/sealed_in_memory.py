@@ -5,15 +5,8 @@ from collections.abc import Iterator, Sequence
 from operator import eq
 from typing import TypeVar
 
-from raftpay.ledger.sealed import (
-    AccountRow,
-    AccountRows,
-    Balances,
-    FailedId,
-    Movement,
-    RowQuery,
-    SegmentRows,
-)
+from raftpay.ledger.row import Movement
+from raftpay.ledger.sealed import AccountRow, AccountRows, Balances, FailedId, RowQuery, SegmentRows
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, POST, VOID, balance_change
 
