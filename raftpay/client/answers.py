@@ -1,5 +1,6 @@
 """What the client's calls return, and how it is decoded. Values only: no sockets, no decisions."""
 
+import re
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import accumulate
@@ -47,6 +48,7 @@ class ResultTable(Generic[ResultKind]):
         assert [int(member) for member in self.members] == list(range(len(self.members)))
         self._known: Final = bytes(range(len(self.members)))
         self.ok: Final = bytes(int(member) for member in self.members if member.is_ok)
+        self.refusal: Final = re.compile(b"[^%b]" % re.escape(self.ok))
 
     def unknown_in(self, numbers: bytes) -> bytes:
         """The numbers that this release has no name for."""
@@ -81,8 +83,11 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
 
     def refused(self) -> Iterator[tuple[int, Outcome[ResultKind]]]:
         """Yield the position and the Outcome of each refused event."""
-        if not self.are_ok:
-            yield from ((index, outcome) for index, outcome in enumerate(self) if not outcome.is_ok)
+        members, find = self._table.members, self._table.refusal.finditer
+        for start, (timestamp, numbers) in zip(self._starts, self._parts, strict=False):
+            for found in find(numbers):
+                offset = found.start()
+                yield start + offset, Outcome(members[numbers[offset]], timestamp + offset)
 
     def __bool__(self) -> bool:
         return self.are_ok and bool(self.numbers)

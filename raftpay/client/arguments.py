@@ -7,7 +7,8 @@ events. Whether an amount or an id is valid is decided by the ledger and returne
 import re
 from collections.abc import Sequence, Sized
 from dataclasses import dataclass
-from operator import countOf
+from functools import reduce
+from operator import attrgetter, countOf, or_
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -23,8 +24,8 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.logged import count_plain
-from raftpay.operations import Asked, Operation, Operations
+from raftpay.ledger.logged import scan_transfers
+from raftpay.operations import Asked, Lookup, Operation, Operations
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
 # What a request adds to its events: the envelope and the headers of bin and array.
@@ -36,6 +37,9 @@ Event = TypeVar("Event", bound=Account | Transfer)
 Item = TypeVar("Item")
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
+_LINKED: Final = int(TransferFlag.LINKED)
+assert _LINKED == AccountFlag.LINKED
+_flags_of: Final = attrgetter("flags")
 _PLACE: Final = re.compile(r" - at `\$(?P<path>[^`]*)`$")
 # The type that msgspec found, in its own terms; ours names the Python type.
 _FOUND: Final = re.compile(r", got `[^`]*`")
@@ -45,8 +49,8 @@ _FOUND: Final = re.compile(r", got `[^`]*`")
 class EventKind(Generic[Event, ResultKind]):
     """The differences between the two kinds of events.
 
-    name: what callers name the list of them. fate_shared: flags that tie an event to the others of its request; such a
-        request is neither split nor shared. part_events: longer lists are split; fewer only in simulations.
+    name: what callers name the list of them. imported: their flag IMPORTED. part_events: longer lists are split; fewer
+        only in simulations.
     """
 
     name: str
@@ -54,7 +58,7 @@ class EventKind(Generic[Event, ResultKind]):
     struct: type[Event]
     decoder: msgspec.msgpack.Decoder[list[Event]]
     results: ResultTable[ResultKind]
-    fate_shared: int
+    imported: int
     part_events: int = BATCH_EVENTS_MAX
 
 
@@ -64,7 +68,7 @@ ACCOUNT_EVENTS: Final = EventKind(
     Account,
     msgspec.msgpack.Decoder(list[Account]),
     ACCOUNT_RESULTS,
-    int(AccountFlag.LINKED | AccountFlag.IMPORTED),
+    int(AccountFlag.IMPORTED),
 )
 TRANSFER_EVENTS: Final = EventKind(
     "transfers",
@@ -72,7 +76,7 @@ TRANSFER_EVENTS: Final = EventKind(
     Transfer,
     msgspec.msgpack.Decoder(list[Transfer]),
     TRANSFER_RESULTS,
-    int(TransferFlag.LINKED | TransferFlag.IMPORTED),
+    int(TransferFlag.IMPORTED),
 )
 
 
@@ -86,7 +90,7 @@ _NAMES: Final = msgspec.msgpack.Decoder(list[_Named])
 
 
 class EventBatch(Struct, frozen=True, gc=False):
-    """Encoded events of one call that travel in one request.
+    """Encoded events of one call that travel in one request; for a lookup, its ids.
 
     body: the events one after another, without the header of their array.
     count: the number of events.
@@ -108,9 +112,9 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
         events = listed(events, kind.name, kind.struct)
     if len(events) == 1 and type(events[0]) is kind.struct:
         # Most calls, and those in which every step counts.
-        encoded, is_tied = _encode_checked(kind, events, 0)
+        encoded, _, is_alone = _encode_checked(kind, events, 0)
         if len(encoded) <= EVENTS_BYTES_MAX:
-            return [EventBatch(encoded[1:], 1, is_tied)]
+            return [EventBatch(encoded[1:], 1, is_alone)]
     if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
         raise Rejected(f"{kind.name}[{index}]: found {type(events[index]).__name__}, expected {kind.struct.__name__}")
@@ -132,14 +136,14 @@ def _encode_some(
     """
     if not events:
         return []
-    encoded, is_tied = _encode_checked(kind, events, first)
+    encoded, is_tied, is_alone = _encode_checked(kind, events, first)
     if is_part and is_tied:
         raise Rejected(
             f"{kind.name}: more than {BATCH_EVENTS_MAX} (BATCH_EVENTS_MAX) events, some of them LINKED or IMPORTED: "
             "these share their fate within one request, so split the list into requests yourself"
         )
     if len(encoded) <= EVENTS_BYTES_MAX:
-        return [EventBatch(encoded[header_length(len(events)) :], len(events), is_tied)]
+        return [EventBatch(encoded[header_length(len(events)) :], len(events), is_alone)]
     if is_tied or len(events) == 1:
         raise Rejected(
             f"{kind.name}[{first}]: {len(events)} event(s) that must travel together are {len(encoded)} bytes long, "
@@ -152,19 +156,25 @@ def _encode_some(
     ]
 
 
-def _encode_checked(kind: EventKind[Event, Any], events: Sequence[Event], first: int) -> tuple[bytes, bool]:
-    """Return the events' bytes, and whether some are tied to the others."""
+def _encode_checked(kind: EventKind[Event, Any], events: Sequence[Event], first: int) -> tuple[bytes, bool, bool]:
+    """Return the events' bytes, whether they must stay in one request, and whether they need it for themselves.
+
+    A chain that is left open would take in the next caller's events. An import is all of a request, or none.
+    """
     try:
         encoded = _ENCODER.encode(events)
-        if kind.struct is Transfer and count_plain(encoded):
-            return encoded, False
-        # A struct does not check its values when built. Decoding what will be sent does, with the server's own types,
-        # at 0.6 us an event. Decoded flags are plain integers: testing an IntFlag takes ten times as long.
-        return encoded, any(event.flags & kind.fate_shared for event in kind.decoder.decode(encoded))
+        count, all_flags, last_flags = scan_transfers(encoded) if kind.struct is Transfer else (0, 0, 0)
+        if not count:
+            # A struct does not check its values when built. Decoding what will be sent does, with the server's own
+            # types, at 0.6 us an event.
+            decoded = kind.decoder.decode(encoded)
+            all_flags, last_flags = reduce(or_, map(_flags_of, decoded)), decoded[-1].flags
     except (ValueError, TypeError, OverflowError, RecursionError):
         for index, event in enumerate(events):
             check_fields(event, f"{kind.name}[{first + index}].")
         raise
+    is_import = all_flags & kind.imported
+    return encoded, bool(is_import or all_flags & _LINKED), bool(is_import or last_flags & _LINKED)
 
 
 def check_fields(struct: Struct, where: str = "") -> None:
@@ -213,6 +223,13 @@ def encode_params(operation: Operation[Asked, Any], request: Asked) -> Raw:  # A
         check_fields(request)
         raise
     return Raw(encoded)
+
+
+def encode_ids(operation: Operation[Lookup, Any], request: Lookup) -> EventBatch:  # Any: whatever it replies
+    """Check a lookup, and encode its ids."""
+    encode_params(operation, request)
+    count = len(request.ids)
+    return EventBatch(_ENCODER.encode(request.ids)[header_length(count) :], count, is_alone=False)
 
 
 def header_length(count: int) -> int:

@@ -25,6 +25,7 @@ from raftpay.client.arguments import (
     check_address,
     check_addresses,
     check_deadline,
+    encode_ids,
     encode_params,
     listed,
 )
@@ -34,8 +35,9 @@ from raftpay.client.creating import Creation, check_known
 from raftpay.client.doubts import Doubts
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.client.inquiry import Inquiry
-from raftpay.client.lanes import Lane
+from raftpay.client.lanes import EventLane
 from raftpay.client.ledgers import KnownLedger
+from raftpay.client.lookups import LOOKUP_LANES_MAX, SHARED_BYTES_MAX, LookupLane
 from raftpay.client.neighbours import Neighbours
 from raftpay.client.paging import async_items_of
 from raftpay.client.routing import Effort, Router
@@ -133,9 +135,11 @@ class _Session:
         self.inquiry: Final = Inquiry(self.connections, router)
         self.neighbours: Final = Neighbours(client._zone, self.connections, router)
         self.lanes: Final = {
-            creation.kind.name: Lane(creation.kind.operation, self.connections, router, creation.doubts)
+            creation.kind.name: EventLane(creation.kind.operation, self.connections, router, creation.doubts)
             for creation in (client.account_creation, client.transfer_creation)
         }
+        # By method and `read`.
+        self.lookups: Final[dict[tuple[str, Read], LookupLane]] = {}
         self.questions: Final = asyncio.Semaphore(QUESTIONS_IN_FLIGHT_MAX)
         # Weakly: finalizers are global, and would keep the loop and all that it refers to.
         self.finalizer: Final = weakref.finalize(client, _close_soon, weakref.ref(self))
@@ -144,6 +148,8 @@ class _Session:
     async def close(self) -> None:
         for lane in self.lanes.values():
             await lane.close()
+        for lookups in list(self.lookups.values()):
+            await lookups.close()
         await self.inquiry.close()
         await self.neighbours.close()
         await self.connections.close()
@@ -173,9 +179,9 @@ _inherited: Final[list[_Session]] = []
 class AsyncClient:
     """An asyncio client of a raftpay cluster. It finds the leader, and retries where that is safe.
 
-    Any number of tasks may share it, on one event loop at a time. Their concurrent transfers travel in shared requests,
-    so many tasks with one transfer each cost little more than one task with many. In a forked child, or once its loop
-    is closed, it connects again on the loop that calls it.
+    Any number of tasks may share it, on one event loop at a time. Their concurrent transfers, chains and lookups
+    travel in shared requests, so many tasks with one transfer each cost little more than one task with many. In a
+    forked child, or once its loop is closed, it connects again on the loop that calls it.
 
     addresses: "host:port" of the nodes' client ports. List all nodes, and those of a standby to follow a switch.
     deadline_s: how long a call may take, retries included, unless the call sets its own deadline.
@@ -295,11 +301,11 @@ class AsyncClient:
 
     async def lookup_accounts(self, ids: Sequence[str], **how: Unpack[How]) -> list[AccountRecord | None]:
         """Return the account of each id, in order; None if there is none."""
-        return await self._ask(Operations.lookup_accounts, Lookup(listed(ids, "ids", str)), **how)
+        return await self._look_up(Operations.lookup_accounts, ids, **how)
 
     async def lookup_transfers(self, ids: Sequence[str], **how: Unpack[How]) -> list[TransferRecord | None]:
         """Return the transfer of each id, in order; None if there is none."""
-        return await self._ask(Operations.lookup_transfers, Lookup(listed(ids, "ids", str)), **how)
+        return await self._look_up(Operations.lookup_transfers, ids, **how)
 
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
@@ -454,11 +460,34 @@ class AsyncClient:
         else:
             session.finalizer()
 
-    def _open_lane(self, creation: Creation[Any, Any]) -> Lane:  # Any: differs between the kinds of events
+    def _open_lane(self, creation: Creation[Any, Any]) -> EventLane:  # Any: differs between the kinds of events
         return self._open_session().lanes[creation.kind.name]
 
     def _deadline(self, deadline_s: float | None) -> float:
         return self._deadline_s if deadline_s is None else deadline_s
+
+    async def _look_up(
+        self,
+        operation: Operation[Lookup, list[Reply]],
+        ids: Sequence[str],
+        *,
+        read: Read | None = None,
+        address: str | None = None,
+        deadline_s: float | None = None,
+    ) -> list[Reply]:
+        session = self._open_session()
+        request = Lookup(listed(ids, "ids", str), read=self._read if read is None else read)
+        batch, key = encode_ids(operation, request), (operation.name, request.read)
+        lane = session.lookups.get(key)
+        if lane is None and len(session.lookups) < LOOKUP_LANES_MAX:
+            lane = session.lookups[key] = LookupLane(operation, session.connections, self._router, request.read)
+        # An empty lookup asks something else: whether there is a leader.
+        if lane is None or address is not None or not 0 < len(batch.body) <= SHARED_BYTES_MAX:
+            return await self._ask(operation, request, read=read, address=address, deadline_s=deadline_s)
+        deadline_s = check_deadline(self._deadline(deadline_s))
+        if request.read != "linearizable":
+            session.neighbours.look()
+        return await lane.finish(lane.send(batch, deadline_s))
 
     async def _ask(
         self,

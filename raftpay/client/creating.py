@@ -12,7 +12,7 @@ from typing import Any, Final, Generic
 from raftpay.client.answers import Outcomes, ResultKind, ResultTable
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
 from raftpay.client.doubts import Doubts
-from raftpay.client.lanes import Answer, Call, Lane
+from raftpay.client.lanes import Answer, Call, EventLane
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger.results import STATE
 
@@ -28,12 +28,12 @@ class Creation(Generic[Event, ResultKind]):
     """
 
     def __init__(
-        self, kind: EventKind[Event, ResultKind], open_lane: Callable[["Creation[Any, Any]"], Lane]
+        self, kind: EventKind[Event, ResultKind], open_lane: Callable[["Creation[Any, Any]"], EventLane]
     ) -> None:  # Any: differs between the kinds
         self.kind = kind
         self.doubts: Final = Doubts()
         self._open_lane = open_lane
-        self._lane: Lane | None = None
+        self._lane: EventLane | None = None
 
     async def create(
         self, events: Sequence[Event], deadline_s: float, *, sent_before: bool = False
@@ -78,7 +78,7 @@ class Creation(Generic[Event, ResultKind]):
             f"This call had no effect, but an earlier attempt may have happened, or may still. {advice}",
         ) from error
 
-    async def _send_in_parts(self, lane: Lane, batches: list[EventBatch], deadline_s: float) -> list[Answer]:
+    async def _send_in_parts(self, lane: EventLane, batches: list[EventBatch], deadline_s: float) -> list[Answer]:
         """In their order, because events may build on earlier ones; two at a time where the lane can keep that.
 
         The first goes alone: if it fails, the error is true of the whole list.

@@ -1,7 +1,8 @@
 """Combines the events of concurrent calls: those that wait while requests are in flight share the next one.
 
-One lane for each method that creates. A call with LINKED or IMPORTED events travels alone. Each call has its own
-deadline; a shared request continues as long as one of its calls is waiting. If a node rejects a shared request, its
+One lane for each method that creates; lookups.py has those of lookups. A call's events stay together, so its chains
+do. It travels alone if it would affect its neighbours: with an open chain, or with IMPORTED events. Each call has its
+own deadline; a shared request continues as long as one of its calls is waiting. If a node rejects a shared request, its
 calls are sent again one by one, so that none is refused for another's events.
 
 A part of a long list may be sent ahead, while the part before it is on its way. It names that request, and the node
@@ -9,11 +10,12 @@ keeps their order. If it fails, it is sent again only when the part before it ha
 """
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, Generic, TypeVar
 
 from msgspec import Struct
 
@@ -22,9 +24,9 @@ from raftpay.client.attempts import Sent, carry, try_send
 from raftpay.client.connection import Connection, Connections, Ending
 from raftpay.client.doubts import Doubts
 from raftpay.client.routing import SEND_AGAIN, Effort, Router
-from raftpay.errors import ClientError, NotCommitted, ProtocolError, Rejected
+from raftpay.errors import ClientError, NotCommitted, ProtocolError
 from raftpay.ledger import BATCH_EVENTS_MAX
-from raftpay.operations import Kind, Operation
+from raftpay.operations import Operation
 from raftpay.wire.rpc import RpcResponse, decode_value
 
 # Two: the next request travels while the cluster works on the first. More would only make each of them smaller.
@@ -36,6 +38,8 @@ EXPIRE_EVERY_S: Final = 0.01
 
 # Result numbers of one call's events, and the time of the first.
 Answer = tuple[int, bytes]
+# What a lane gives each of its calls.
+Share = TypeVar("Share")
 
 
 class Call(Struct, eq=False):
@@ -50,7 +54,7 @@ class Call(Struct, eq=False):
     is_alone: bool
     deadline_s: float
     ends_s: float
-    done: asyncio.Future[Answer]
+    done: asyncio.Future[Any]  # Any: its lane's Share
     shared: "SharedRequest | None" = None
 
     def fail(self, error: ClientError) -> None:
@@ -76,8 +80,8 @@ class SharedRequest(Struct, eq=False):
     turn: asyncio.Future[None] | None = None
     _ids: frozenset[str] | None = None
 
-    def params(self) -> Sequence[object]:
-        """For the next attempt. Raises ClientError, which nobody is told, if all callers have given up."""
+    def joined(self) -> bytes:
+        """The events for the next attempt. Raises ClientError, which nobody is told, if all callers have given up."""
         event_count, bodies = 0, []
         for call in self.calls:
             if not call.done.done():
@@ -90,7 +94,7 @@ class SharedRequest(Struct, eq=False):
                 raise self.effort.closed()
             self.calls = self.waited_for()
         self.event_count = event_count
-        return (join_events(bodies, event_count),)
+        return join_events(bodies, event_count)
 
     def waited_for(self) -> list[Call]:
         return [call for call in self.calls if not call.done.done()]
@@ -102,7 +106,7 @@ class SharedRequest(Struct, eq=False):
         return self._ids
 
 
-def take_together(queue: deque[Call]) -> list[Call]:
+def take_together(queue: deque[Call], size_bytes_max: int = EVENTS_BYTES_MAX) -> list[Call]:
     """Take from the front of the queue the calls that may share a request: at least one, none if the queue is empty.
 
     Calls that nobody waits for any more are dropped.
@@ -116,7 +120,7 @@ def take_together(queue: deque[Call]) -> list[Call]:
             continue
         count += call.batch.count
         size_bytes += len(call.batch.body)
-        is_full = count > BATCH_EVENTS_MAX or size_bytes > EVENTS_BYTES_MAX
+        is_full = count > BATCH_EVENTS_MAX or size_bytes > size_bytes_max
         if taken and (is_full or call.is_alone):
             break
         taken.append(queue.popleft())
@@ -125,15 +129,21 @@ def take_together(queue: deque[Call]) -> list[Call]:
     return taken
 
 
-class Lane:
+class Lane(ABC, Generic[Share]):
     """The queue and the requests in flight of one operation.
 
     doubts: receives what was sent and not answered.
     """
 
+    _requests_max = REQUESTS_IN_FLIGHT_MAX
+    _size_bytes_max = EVENTS_BYTES_MAX
+    _wants_leader = True
+    # For a call that was never sent.
+    _advice = SEND_AGAIN
+
     def __init__(
         self,
-        operation: Operation[Any, Answer],
+        operation: Operation[Any, Any],  # Any: the subclass encodes and decodes
         connections: Connections,
         router: Router,
         doubts: Doubts,
@@ -156,13 +166,21 @@ class Lane:
         # The last request carried one call and nothing waited: a lone caller need not wait for company.
         self._is_lone_caller = False
 
+    @abstractmethod
+    def _params(self, joined: bytes) -> Sequence[object]:
+        """The parameters of a request with these events, a msgpack array."""
+
+    @abstractmethod
+    def _results(self, response: RpcResponse, count: int) -> Callable[[int, int], Share]:
+        """Return what gives the results of the events [start, end) of `count`. Raises ProtocolError."""
+
     def send(self, batch: EventBatch, deadline_s: float) -> Call:
         """Begin a call, which `finish` or `drop` must end. Raises NotCommitted if too many are waiting."""
         if self._waiting_events + batch.count > WAITING_EVENTS_MAX:
             raise NotCommitted(
                 f"{self._method}: {self._waiting_events} events are waiting in this client already, and the limit is "
                 f"{WAITING_EVENTS_MAX}",
-                f"{SEND_AGAIN}, when other calls have finished",
+                f"{self._advice}, when other calls have finished",
             )
         call = self._new_call(batch, deadline_s)
         if self._is_lone_caller and not self._in_flight and not self._queue:
@@ -184,15 +202,16 @@ class Lane:
         (connection, number), call = last.sent, self._new_call(batch, deadline_s)
         shared = self._share([call])
         shared.effort.address, shared.turn = connection.address, self._loop.create_future()
-        self._attempt(shared, connection, (*shared.params(), number))
+        self._attempt(shared, connection, (*self._params(shared.joined()), number))
         return call
 
-    async def finish(self, call: Call) -> Answer:
+    async def finish(self, call: Call) -> Share:
         """Return the results of a call's events once they are known. Raises ClientError."""
         if call.shared is not None and call.shared.turn is not None and not call.shared.turn.done():
             call.shared.turn.set_result(None)
         try:
-            return await call.done
+            share: Share = await call.done
+            return share
         except BaseException:
             self._leave(call)
             raise
@@ -231,7 +250,7 @@ class Lane:
         self._set_timer(inf)
         tasks = [shared.task for shared in self._in_flight if shared.task is not None]
         for call in self._queue:
-            call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", SEND_AGAIN))
+            call.fail(NotCommitted(f"{self._method}: the client was closed before it was sent", self._advice))
         for shared in list(self._in_flight):
             self._fail(shared, shared.effort.closed())
             self._abandon(shared)
@@ -239,24 +258,25 @@ class Lane:
 
     def _flush_soon(self) -> None:
         """Send after everything that is ready to run has run, so that tasks that woke together share a request."""
-        if len(self._in_flight) < REQUESTS_IN_FLIGHT_MAX:
+        if len(self._in_flight) < self._requests_max:
             self._is_flush_due = True
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         self._is_flush_due = False
-        while self._queue and len(self._in_flight) < REQUESTS_IN_FLIGHT_MAX:
-            calls = take_together(self._queue)
+        while self._queue and len(self._in_flight) < self._requests_max:
+            calls = take_together(self._queue, self._size_bytes_max)
             if not calls:
                 return
             self._start(calls)
 
     def _start(self, calls: list[Call]) -> None:
         shared = self._share(calls)
-        self._attempt(shared, self._connections.ready(shared.effort.address), shared.params())
+        self._attempt(shared, self._connections.ready(shared.effort.address), self._params(shared.joined()))
 
     def _share(self, calls: list[Call]) -> SharedRequest:
-        shared = SharedRequest(calls, Effort(self._method, Kind.ONCE, self._router, wants_leader=True), len(calls))
+        effort = Effort(self._method, self._operation.kind, self._router, wants_leader=self._wants_leader)
+        shared = SharedRequest(calls, effort, len(calls))
         self._in_flight[shared] = None
         for call in calls:
             self._waiting_events -= call.batch.count
@@ -287,12 +307,13 @@ class Lane:
             if shared.turn is not None:
                 await shared.turn
                 shared.effort.go_on()
-            response = await carry(self._connections, shared.effort, shared.params, ending)
+            response = await carry(self._connections, shared.effort, lambda: self._params(shared.joined()), ending)
             self._settle(shared, response)
-        except Rejected as error:
-            self._take_apart(shared, error)
         except ClientError as error:
-            self._fail(shared, error)
+            if shared.effort.is_rejected and len(shared.calls) > 1:
+                self._take_apart(shared)
+            else:
+                self._fail(shared, error)
         finally:
             self._end(shared)
 
@@ -304,11 +325,11 @@ class Lane:
         for call in shared.calls:
             call.fail(type(error)(*error.args))
 
-    def _take_apart(self, shared: SharedRequest, error: Rejected) -> None:
-        """A node rejected the request, so none of it happened: find out whose events it objected to."""
-        if len(shared.calls) == 1:
-            shared.calls[0].fail(error)
-            return
+    def _take_apart(self, shared: SharedRequest) -> None:
+        """A node rejected the last attempt as a whole: find out whose events it objected to."""
+        if shared.effort.may_have_happened:
+            # An earlier attempt got no answer, which the efforts of the single calls will not know.
+            self._doubts.add(shared.ids())
         for call in reversed(shared.waited_for()):
             call.is_alone = True
             call.shared = None
@@ -318,9 +339,7 @@ class Lane:
     def _settle(self, shared: SharedRequest, response: RpcResponse) -> None:
         """Distribute the results to the calls, in the order in which their events were sent."""
         try:
-            timestamp, numbers = decode_value(self._operation.reply_decoder, response.result)
-            if len(numbers) != shared.event_count:
-                raise ProtocolError(f"{len(numbers)} results came for {shared.event_count} events")
+            results_of = self._results(response, shared.event_count)
         except ProtocolError as error:
             self._fail(shared, shared.effort.not_understood(f"the answer cannot be read: {error}"))
             return
@@ -328,7 +347,7 @@ class Lane:
         for call in shared.calls:
             end = start + call.batch.count
             if not call.done.done():
-                call.done.set_result((timestamp + start, numbers[start:end]))
+                call.done.set_result(results_of(start, end))
             start = end
 
     def _end(self, shared: SharedRequest) -> None:
@@ -361,7 +380,7 @@ class Lane:
             NotCommitted(
                 f"{self._method}: not sent within {call.deadline_s:g} s: {self._waiting_events} events wait behind "
                 f"{len(self._in_flight)} unanswered requests",
-                SEND_AGAIN,
+                self._advice,
             )
         )
 
@@ -384,3 +403,16 @@ class Lane:
         if shared.task is not None:
             shared.task.cancel()
         self._end(shared)
+
+
+class EventLane(Lane[Answer]):
+    """The lane of create_accounts or create_transfers."""
+
+    def _params(self, joined: bytes) -> Sequence[object]:
+        return (joined,)
+
+    def _results(self, response: RpcResponse, count: int) -> Callable[[int, int], Answer]:
+        timestamp, numbers = decode_value(self._operation.reply_decoder, response.result)
+        if len(numbers) != count:
+            raise ProtocolError(f"{len(numbers)} results came for {count} events")
+        return lambda start, end: (timestamp + start, numbers[start:end])

@@ -31,6 +31,7 @@ _CHANGED: Final = {"operate": "the account", "add_member": "the members", "remov
 GO_ON: Final = "Find out which payments are missing, then continue with a new client"
 # Another process may have sent the same ids: a client speaks only of its own attempts.
 SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send it again, with the same ids"
+ASK_AGAIN: Final = "A query changes nothing: it is safe to try again"
 # A node speaks only of the attempt that it refused.
 _NOTHING_WRITTEN: Final = re.compile(r"([Nn])othing was (written|changed)")
 # A new leader is elected within some 300 ms: the search must not add much to that.
@@ -200,6 +201,8 @@ class Effort:
         self._is_uncertain = False
         # The latest reply said that its attempt had no effect.
         self._was_refused = False
+        # It ended because a node will never take the request as it is. A part of it may be acceptable.
+        self.is_rejected = False
         # Asked since the last pause.
         self._tried: set[str] = set()
         self._attempts = 0
@@ -271,6 +274,7 @@ class Effort:
             self.router.name_leader(error.leader, by=self.address)
         if then is _Then.NEVER:
             told, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
+            self.is_rejected = not is_restored
             if self.may_have_happened:
                 unknown = OutcomeUnknown(told, f"An earlier attempt got no answer and may have happened. {GO_ON}")
                 return GiveUp(unknown) if is_restored else self._give_up()
@@ -309,7 +313,7 @@ class Effort:
         told = "; ".join(part for part in parts if part)
         found = f"{self.method}: {told or 'stopped'} ({attempts})"
         if self._kind is Kind.QUESTION:
-            return GiveUp(NotCommitted(found, "A query changes nothing: it is safe to try again"))
+            return GiveUp(NotCommitted(found, ASK_AGAIN))
         if not self.may_have_happened:
             advice = SEND_AGAIN.removesuffix(", with the same ids") if self._kind is Kind.ACT else SEND_AGAIN
             return GiveUp(NotCommitted(found, advice))

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
 from raftpay.ledger import CreateTransfers, Transfer, TransferFlag
-from raftpay.ledger.logged import count_plain
+from raftpay.ledger.logged import scan_transfers
 from raftpay.operations import Role
 from raftpay.replica.replica import Replica
 from raftpay.service.callers import current
@@ -69,7 +69,8 @@ class LimitedWrites:
 
     def _prefixes_at_stake(self, request: CheckedRequest) -> tuple[str, ...]:
         """Those of all limited payers; none if the request is known to have no holds."""
-        if count_plain(memoryview(request.encoded)[_HEAD_BYTES:]):
+        count, all_flags, _ = scan_transfers(memoryview(request.encoded)[_HEAD_BYTES:])
+        if count and not all_flags & _PENDING:
             return ()
         entries = self._ledger.access.values()
         return tuple(entry.accounts for entry in entries if entry.accounts and entry.role == Role.PAYER.value)

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from raftpay.errors import ProtocolError
-from raftpay.ledger.logged import count_plain
+from raftpay.ledger.logged import scan_transfers
 from raftpay.ledger.types import (
     COMMAND_VERSION,
     CURRENCY_LENGTH_MAX,
@@ -88,7 +88,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
 
 def check_create_transfers(events: Buffer) -> CheckedRequest:
     """Check a batch of transfers, a msgpack array. Raises ProtocolError naming the event and the field."""
-    if count := count_plain(events):
+    if count := scan_transfers(events)[0]:
         return _checked(b"\x92\x02" + events, count)
     try:
         transfers = _transfers_decoder.decode(events)

@@ -195,7 +195,7 @@ def test_a_request_whose_callers_have_just_given_up_is_not_sent_empty_and_keeps_
         call.cancel()
 
         with pytest.raises(ClientError):
-            shared.params()
+            shared.joined()
 
     run(test)
 
@@ -209,7 +209,7 @@ def test_a_request_remembers_the_ids_of_a_call_that_it_has_dropped() -> None:
         (shared,) = lane._in_flight
 
         gone.cancel()
-        shared.params()
+        shared.joined()
 
         assert lane.is_under_way(["t1"])
         waiting.cancel()

@@ -36,7 +36,7 @@ def test_a_client_that_began_before_the_books_were_opened_learns_which_they_are(
     async def scenario() -> None:
         async with peers(1) as (node,), AsyncClient([node.address]) as client:
             node.epoch = EpochInfo(is_open=False)
-            node.script.append(answer_with([]))
+            node.script.append(answer_with([None]))
             await client.lookup_transfers(["t"])
             node.epoch = EpochInfo(lineage=LINEAGE)
 

@@ -164,13 +164,13 @@ def test_questions_beyond_the_limit_wait_for_their_turn(monkeypatch: pytest.Monk
 
     async def test(node: Peer, client: AsyncClient) -> None:
         node.usual = stay_silent
-        asked = [asyncio.create_task(client.lookup_accounts([str(n)])) for n in range(7)]
+        asked = [asyncio.create_task(client.balance_at(str(n), 1)) for n in range(7)]
         for count in range(1, 8):
             await node.wait_for_requests(min(count + 2, 7))
             assert len(node.arrivals) <= count + 2
-            node.arrivals[count - 1].answer_with([None])
+            node.arrivals[count - 1].answer_with(None)
 
-        assert await asyncio.gather(*asked) == [[None]] * 7
+        assert await asyncio.gather(*asked) == [None] * 7
 
     run(test)
 

@@ -408,13 +408,13 @@ def test_while_no_node_leads_one_call_asks_on_and_the_others_follow_it(monkeypat
     async def test() -> None:
         async with peers() as (node,), AsyncClient([node.address]) as client:
             node.usual = refuse("unavailable")
-            calls = [asyncio.create_task(client.lookup_accounts([f"a{number}"])) for number in range(20)]
+            calls = [asyncio.create_task(client.balance_at(f"a{number}", 1)) for number in range(20)]
             await node.wait_for_requests(25)
-            asked = Counter(arrival.params[0][0] for arrival in node.arrivals)
+            asked = Counter(arrival.params[0] for arrival in node.arrivals)
 
-            node.usual = answer_with([None])
+            node.usual = answer_with(None)
 
             assert sorted(asked.values()) == [1] * 19 + [6]
-            assert await asyncio.gather(*calls) == [[None]] * 20
+            assert await asyncio.gather(*calls) == [None] * 20
 
     run(test)

@@ -96,18 +96,30 @@ def test_each_call_gets_its_own_results_and_times() -> None:
     run(test)
 
 
-@pytest.mark.parametrize("flag", [TransferFlag.LINKED, TransferFlag.IMPORTED, TransferFlag.LINKED | 2])
-def test_a_call_whose_events_share_their_fate_travels_alone(flag: int) -> None:
+@pytest.mark.parametrize(
+    ("first", "last", "is_alone"),
+    [
+        (TransferFlag.LINKED, 0, False),
+        (TransferFlag.LINKED | TransferFlag.PENDING, TransferFlag.PENDING, False),
+        (TransferFlag.LINKED, TransferFlag.LINKED, True),
+        (0, TransferFlag.LINKED | TransferFlag.PENDING, True),
+        (0, TransferFlag.LINKED | 2**40, True),
+        (TransferFlag.IMPORTED, 0, True),
+        (0, TransferFlag.IMPORTED, True),
+    ],
+)
+def test_only_an_open_chain_or_an_import_travels_alone(first: int, last: int, is_alone: bool) -> None:
     async def test(node: Peer, client: AsyncClient) -> None:
         holding = await held(node, client)
-        calls = [[transfer(1)], [transfer(2)], [transfer(3, flag), transfer(4)], [transfer(5)], [transfer(6)]]
+        calls = [[transfer(1)], [transfer(2)], [transfer(3, first), transfer(4, last)], [transfer(5)], [transfer(6)]]
         waiting = [asyncio.create_task(client.create_transfers(call)) for call in calls]
         await asyncio.wait(waiting, timeout=0)
 
         release(node)
         await asyncio.gather(*holding, *waiting)
 
-        assert node.batches()[2:] == [["t1", "t2"], ["t3", "t4"], ["t5", "t6"]]
+        apart, together = [["t1", "t2"], ["t3", "t4"], ["t5", "t6"]], [["t1", "t2", "t3", "t4", "t5", "t6"]]
+        assert node.batches()[2:] == (apart if is_alone else together)
 
     run(test)
 
@@ -116,7 +128,7 @@ def test_no_more_than_two_requests_are_in_flight() -> None:
     async def test(node: Peer, client: AsyncClient) -> None:
         holding = await held(node, client)
         waiting = [
-            asyncio.create_task(client.create_transfers([transfer(number, TransferFlag.LINKED), transfer(99)]))
+            asyncio.create_task(client.create_transfers([transfer(99), transfer(number, TransferFlag.LINKED)]))
             for number in range(5)
         ]
         most = 0
@@ -158,6 +170,31 @@ def test_a_call_that_a_node_rejects_takes_no_other_with_it() -> None:
         assert isinstance(results[4], Rejected)
         assert [bool(one.are_ok) for one in results if not isinstance(one, Rejected)] == [True] * 5
         assert node.created == ["h0", "h1", "t0", "t1", "t3"]
+
+    run(test)
+
+
+def test_a_rejection_after_a_lost_attempt_spares_the_others_and_denies_nothing() -> None:
+    async def test(node: Peer, client: AsyncClient) -> None:
+        def forbid_t3(arrival: Arrival) -> None:
+            if any(event.id == "t3" for event in arrival.params[0]):
+                arrival.refuse("forbidden")
+            else:
+                arrival.answer()
+
+        node.usual = forbid_t3
+        holding = await held(node, client)
+        node.script.append(hang_up_after)
+        calls = [[transfer(number, TransferFlag.LINKED), transfer(number + 1)] for number in (0, 2)]
+        innocent, forbidden = (asyncio.create_task(client.create_transfers(call)) for call in calls)
+        await asyncio.wait([innocent, forbidden], timeout=0)
+
+        release(node)
+        await asyncio.gather(*holding)
+
+        assert [outcome.result for outcome in await innocent] == [EXISTS, EXISTS]
+        with pytest.raises(OutcomeUnknown, match="forbidden"):
+            await forbidden
 
     run(test)
 
