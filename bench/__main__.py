@@ -33,8 +33,9 @@ MADE_BEFORE_MAX = 4_000_000
 # The loads of `raftpay bench` that pay, and two more.
 WORKS = {
     "bulk-several": replace(LOADS["bulk"], payers=4),
-    **{name: load for name, load in LOADS.items() if not load.is_reading},
+    **{name: load for name, load in LOADS.items() if not load.is_reading and load.shape is None},
     "single-sync": Load("single-sync", "the same, with the blocking client"),
+    **{name: load for name, load in LOADS.items() if load.shape is not None},
 }
 
 
@@ -103,6 +104,8 @@ def measure_work(name: str, clusters: dict[str, LocalCluster], seconds: float) -
             record = pay_blocking(place, seconds)
         else:
             record = run_load(Payers(place, load, ACCOUNTS, seconds=seconds, made_before=made_before).run())
+        if record.wrong_results:
+            raise SystemExit(f"{name}: wrong results: {dict(record.wrong_results)}")
         plain = plain or record.rate
         title = f"  with TLS: {record.rate / plain - 1:+.0%}" if kind and plain else str(load)
         figures[f"{name} {kind}".rstrip()] = print_record(title, record)

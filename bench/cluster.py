@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftpay.ops.bench.books import open_accounts
+from raftpay.ops.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing
 from raftpay.ops.bench.loads import Place, run_load
 from raftpay.ops.certificates import make_authorities, make_client_certificate, make_node_certificate
 from raftpay.ops.local import LocalCluster
@@ -45,3 +45,4 @@ def loaded_cluster(
 async def _open(place: Place, accounts: int) -> None:
     async with place.client() as client:
         await open_accounts(client, accounts)
+        await open_missing(client, SHAPE_ACCOUNTS)

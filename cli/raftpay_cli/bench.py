@@ -13,7 +13,7 @@ from raftpay.client import NodeStatus
 from raftpay.errors import ConfigError
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.ops.bench.bench import Bench
-from raftpay.ops.bench.books import CURRENCY, PREFIX
+from raftpay.ops.bench.books import CURRENCY, PREFIX, SHAPE_ACCOUNTS
 from raftpay.ops.bench.compare import differences, other_settings
 from raftpay.ops.bench.loads import LOADS, PAYERS, Load, Place, run_load
 from raftpay.ops.bench.result import FORMAT_VERSION, Result
@@ -61,12 +61,12 @@ def bench() -> None:
 @click.option(
     "--batch",
     type=click.IntRange(2, BATCH_EVENTS_MAX),
-    help=f"Transfers per call, for bulk and batches.  [default: {LOADS['bulk'].batch} and {LOADS['batches'].batch}]",
+    help=f"Transfers per call, in batched loads.  [default: {BATCH_EVENTS_MAX}; batches: {LOADS['batches'].batch}]",
 )
 @click.option(
     "--payers",
     type=click.IntRange(1, _PAYERS_MAX),
-    help=f"Concurrent calls, except for single.  [default: {PAYERS}; 1 for bulk and batches]",
+    help=f"Concurrent calls, except for single.  [default: {PAYERS}; 1 in batched loads]",
 )
 @click.option(
     "--rate",
@@ -103,6 +103,11 @@ def run(
     connections   the same, each with a connection of its own
     single        one transfer after the other
     reads         many tasks look up accounts
+    cards         batches of holds, most of them posted a batch later
+    marketplace   batches of chains of three over two hot accounts
+    mixed         both, with expiry, reversals, balancing and retries
+
+    The last three have random UUIDs as ids, references and some refusals. A wrong result gives exit code 1.
 
     The transfers are between the accounts raftpay:bench:…, in the test currency XTS. They stay in the ledger for ever,
     with balances of zero, and slow down real payments, so the command asks first. Ctrl-C shows the results so far, and
@@ -116,13 +121,23 @@ def run(
         _check_out(out)
     place = Place(settings.addresses(), settings.certificate(), settings.deadline_s)
     paying_s = seconds * sum(not load.is_reading for load in chosen)
-    say(_warning(run_load(_status(place)), accounts, paying_s, rate))
+    extra = len(SHAPE_ACCOUNTS) if any(load.shape is not None for load in chosen) else 0
+    say(_warning(run_load(_status(place)), accounts + extra, paying_s, rate))
     if not yes and not is_wanted("Load this cluster?"):
         say("Nothing was sent.")
         return ExitCode.NOT_COMMITTED
-    made = Bench(place, chosen, accounts=accounts, seconds=seconds, per_s=rate, on_load=lambda load: say(f"{load} …"))
+    made = Bench(
+        place,
+        chosen,
+        accounts=accounts,
+        seconds=seconds,
+        per_s=rate,
+        on_load=lambda load: say(f"{load} …"),
+        on_rejected=None if loads else lambda load, error: say(f"{load.name} is skipped: {error}"),
+    )
     result = run_load(_run(made), is_paced=rate is not None)
-    code = settings.settle(_left(result), ExitCode.INTERRUPTED if result.is_stopped else ExitCode.OK)
+    verdict = ExitCode.REFUSED if any(one.wrong_results for one in result.runs) else ExitCode.OK
+    code = settings.settle(_left(result), ExitCode.INTERRUPTED if result.is_stopped else verdict)
     emit(msgspec.to_builtins(result, str_keys=True), is_json=settings.is_json, table=lambda: result_tables(result))
     if out is not None:
         _write(out, result)

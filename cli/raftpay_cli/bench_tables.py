@@ -62,6 +62,9 @@ def _remarks(run: Run) -> Iterator[str]:
     if run.errors:
         counts = ", ".join(f"{count:,} {name}" for name, count in sorted(run.errors.items()))
         yield f"{counts}. Calls were retried where that is safe; latency counts from the first attempt."
+    if run.wrong_results:
+        counts = ", ".join(f"{count:,} {name}" for name, count in sorted(run.wrong_results.items()))
+        yield f"wrong results: {counts}. If nobody has changed the bench's accounts, report this as a bug."
     if run.unanswered:
         yield f"{run.unanswered:,} calls had no answer by the end; they count with the time that they had waited."
     if run.wanted_per_s is not None and run.done_per_s < _KEPT_SHARE * run.wanted_per_s:

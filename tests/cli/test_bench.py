@@ -10,8 +10,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from raftpay import AccountsQuery, Client
-from raftpay.ops.bench.books import CURRENCY, PREFIX
+from raftpay import AccountsQuery, Client, OperatorAction
+from raftpay.ops.bench.books import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS
 from raftpay.ops.bench.record import WARM_UP_S
 from raftpay.ops.local import LocalCluster
 from raftpay_cli.exits import ExitCode
@@ -39,11 +39,14 @@ def test_every_load_is_measured_and_leaves_balances_of_zero(cluster: LocalCluste
 
     found = json.loads(done.stdout)
     assert done.exit_code == ExitCode.OK, done.stderr
-    assert [run["load"] for run in found["runs"]] == ["bulk", "batches", "tasks", "connections", "single", "reads"]
+    assert [run["load"] for run in found["runs"]] == [
+        *("bulk", "batches", "tasks", "connections", "single", "reads"),
+        *("cards", "marketplace", "mixed"),
+    ]
     for run in found["runs"]:
         assert run["done"] > 0
         assert run["latency_ms"]["p50"] <= run["latency_ms"]["p999"] <= run["latency_ms"]["max"]
-        assert (run["errors"], run["unanswered"]) == ({}, 0)
+        assert (run["errors"], run["wrong_results"], run["unanswered"]) == ({}, {}, 0)
         assert sorted(node["name"] for node in run["nodes"]) == cluster.names
         assert all(node["processor_s"] > 0 for node in run["nodes"])
     # Two followers got each transfer from the leader, and every node has written it.
@@ -51,13 +54,25 @@ def test_every_load_is_measured_and_leaves_balances_of_zero(cluster: LocalCluste
     leader = next(node for node in bulk["nodes"] if node["is_leader"])
     assert leader["sent_bytes"] > 2 * 50 * bulk["done_in_all"]
     assert set(balances(cluster).values()) == {0}
-    assert len(balances(cluster)) == 20
+    assert len(balances(cluster)) == 20 + len(SHAPE_ACCOUNTS)
     with Client(cluster.addresses) as client:
         assert client.status(address=cluster.address(leader["name"])).transfers == found["left"]
     ElementTree.parse("a.svg")
 
     compared = raftpay("bench", "compare", "a.json", "a.json", "--json")
     assert {one["change"] for one in json.loads(compared.stdout)["differences"]} == {0.0}
+
+
+def test_a_result_that_the_load_does_not_expect_fails_the_bench(cluster: LocalCluster) -> None:
+    with Client(cluster.addresses) as client:
+        client.create_accounts(SHAPE_ACCOUNTS)
+        client.operate(OperatorAction.FREEZE, FEES)
+
+        done = raftpay("bench", "marketplace", *SMALL, "--yes", "--json")
+
+        client.operate(OperatorAction.UNFREEZE, FEES)
+    assert done.exit_code == ExitCode.REFUSED
+    assert "credit_account_frozen instead of created" in json.loads(done.stdout)["runs"][0]["wrong_results"]
 
 
 def test_a_rate_plans_the_calls() -> None:

@@ -8,8 +8,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from raftpay.client import AsyncClient, NodeStatus
-from raftpay.errors import ClientError
-from raftpay.ops.bench.books import open_accounts, settle
+from raftpay.errors import ClientError, Rejected
+from raftpay.ops.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing, settle
 from raftpay.ops.bench.loads import Load, Payers, Place
 from raftpay.ops.bench.record import Record
 from raftpay.ops.bench.result import NodeUse, Result, Run
@@ -21,7 +21,11 @@ _WATCH_EVERY_S: Final = 0.1
 
 
 class Bench:
-    """calls_per_s, accounts: as for Payers. on_load: told of each load that begins."""
+    """calls_per_s, accounts: as for Payers. on_load: told of each load that begins.
+
+    on_rejected: if given, it is told of a load with a shape that the caller may not send, and the bench goes on. A
+        limited token can neither open their accounts nor reverse a transfer.
+    """
 
     def __init__(
         self,
@@ -32,8 +36,9 @@ class Bench:
         seconds: float,
         per_s: float | None = None,
         on_load: Callable[[Load], None] = lambda _: None,
+        on_rejected: Callable[[Load, Rejected], None] | None = None,
     ) -> None:
-        self._place, self._loads, self._on_load = place, loads, on_load
+        self._place, self._loads, self._on_load, self._on_rejected = place, loads, on_load, on_rejected
         self._accounts, self._seconds, self._per_s = accounts, seconds, per_s
         self._payers: Payers | None = None
         self._is_stopped = False
@@ -52,10 +57,17 @@ class Bench:
             runs: list[Run] = []
             made = 0
             for load in self._loads:
-                if not self._is_stopped:
-                    self._on_load(load)
+                if self._is_stopped:
+                    break
+                self._on_load(load)
+                self._payers = None
+                try:
                     runs.append(await self._run(load, client, [member.client for member in members]))
-                    made += 0 if load.is_reading else runs[-1].done_in_all
+                except Rejected as error:
+                    if load.shape is None or self._on_rejected is None:
+                        raise
+                    self._on_rejected(load, error)
+                made += 0 if load.is_reading else self._done_in_all()
             is_settled = True
             try:
                 made += await settle(client)
@@ -72,13 +84,20 @@ class Bench:
             is_stopped=self._is_stopped,
         )
 
+    def _done_in_all(self) -> int:
+        return 0 if self._payers is None else self._payers.record.done_in_all
+
     async def _run(self, load: Load, client: AsyncClient, addresses: Sequence[str]) -> Run:
+        if load.shape is not None:
+            await open_missing(client, SHAPE_ACCOUNTS)
         calls_per_s = None if self._per_s is None else self._per_s / load.batch
         began_at = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         before = await _ask(client, addresses)
         payers = self._payers = Payers(
             self._place, load, self._accounts, seconds=self._seconds, calls_per_s=calls_per_s
         )
+        if self._is_stopped:
+            payers.stop()
         used_s = time.process_time()
         leaders = _Leaders(payers.record)
         for status in before.values():
@@ -105,6 +124,7 @@ class Bench:
             done_per_s=record.rate,
             latency_ms=record.latency_ms,
             errors=dict(record.errors),
+            wrong_results=dict(record.wrong_results),
             unanswered=record.unanswered,
             nodes=list(_used(before, after)),
             client_processor_s=used_s,

@@ -5,24 +5,27 @@ import itertools
 import random
 import selectors
 import time
-from collections.abc import Coroutine
-from dataclasses import dataclass
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, TypeVar
 
 from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
-from raftpay.ledger import Transfer
+from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.ops.bench.books import account_id
 from raftpay.ops.bench.record import Record, Schedule
+from raftpay.ops.bench.shapes import CARDS, DRAWN_MIN, MARKETPLACE, MIXED, Batch, Orders, Shape, batches
 from raftpay.wire.loops import new_loop
 
 DEADLINE_S: Final = 30.0
 PAYERS: Final = 64
-# More than a segment of history has, so that sealing gains nothing when they repeat.
-_PAIRS_MIN: Final = 200_003
 # After an error that came at once.
 _PAUSE_S: Final = 0.02
+# A call has left the client by then.
+_SENDING_S: Final = 0.002
 
 T = TypeVar("T")
 
@@ -45,6 +48,7 @@ class Load:
 
     is_apart: each payer has a connection of its own; otherwise they share a client, which groups their calls.
     is_reading: the payers look up accounts instead.
+    shape: what the batches consist of (shapes.py); None for the simplest transfers, with short ids and no reference.
     """
 
     name: str
@@ -53,6 +57,7 @@ class Load:
     batch: int = 1
     is_apart: bool = False
     is_reading: bool = False
+    shape: Shape | None = field(default=None, hash=False)
 
     def __str__(self) -> str:
         return self.title.format(payers=self.payers, batch=f"{self.batch:,}")
@@ -67,6 +72,9 @@ LOADS: Final = {
         Load("connections", "{payers} connections", payers=PAYERS, is_apart=True),
         Load("single", "one transfer at a time"),
         Load("reads", "{payers} tasks read accounts", payers=PAYERS, is_reading=True),
+        Load("cards", "card payments, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=CARDS),
+        Load("marketplace", "marketplace sales, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=MARKETPLACE),
+        Load("mixed", "mixed payments, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=MIXED),
     )
 }
 
@@ -90,7 +98,7 @@ class Transfers:
     def __init__(self, accounts: int) -> None:
         dice = random.Random(1)
         names = [account_id(number) for number in range(accounts)]
-        debits = dice.choices(range(accounts), k=max(_PAIRS_MIN, 2 * accounts))
+        debits = dice.choices(range(accounts), k=max(DRAWN_MIN, 2 * accounts))
         distances = dice.choices(range(1, accounts), k=len(debits))
         credits = [names[debit - distance] for debit, distance in zip(debits, distances, strict=True)]
         ids = map(f"bench:{time.time_ns():x}-%d".__mod__, itertools.count(1))
@@ -99,6 +107,24 @@ class Transfers:
 
     def take(self, count: int) -> list[Transfer]:
         return [next(self._made)] if count == 1 else list(itertools.islice(self._made, count))
+
+
+class _Supply:
+    """The batches of one payer with a shape, in their order. ready: how many are made at once."""
+
+    def __init__(self, source: Iterator[Batch], ready: int) -> None:
+        self._source, self._ready = source, deque(itertools.islice(source, ready))
+
+    def take(self) -> Batch:
+        """Once the stock is used up, the next batch is made while the cluster works on this one."""
+        self._fill()
+        if len(self._ready) == 1:
+            asyncio.get_running_loop().call_later(_SENDING_S, self._fill)
+        return self._ready.popleft()
+
+    def _fill(self) -> None:
+        if not self._ready:
+            self._ready.append(next(self._source))
 
 
 class Payers:
@@ -119,9 +145,13 @@ class Payers:
         made_before: int = 200_000,
     ) -> None:
         self._place, self._load = place, load
-        self._made = Transfers(accounts)
         ready = made_before // load.batch if load.batch > 1 else 0
-        self._ready = [self._made.take(load.batch) for _ in range(ready)][::-1]
+        if load.shape is None:
+            self._made = Transfers(accounts)
+            self._ready = [self._made.take(load.batch) for _ in range(ready)][::-1]
+        else:
+            orders, each = Orders(accounts), ready // load.payers
+            self._supplies = [_Supply(batches(load.shape, load.batch, orders), each) for _ in range(load.payers)]
         self._schedule = Schedule(seconds, calls_per_s)
         self.record = Record(self._schedule)
 
@@ -132,7 +162,8 @@ class Payers:
     async def run(self) -> Record:
         """Call until the time is over and everything is answered. Raises Rejected if the nodes will never take it."""
         clients = [self._place.client() for _ in range(self._load.payers if self._load.is_apart else 1)]
-        payers = [asyncio.ensure_future(self._pay(clients[n % len(clients)])) for n in range(self._load.payers)]
+        pay = self._pay if self._load.shape is None else self._pay_shape
+        payers = [asyncio.ensure_future(pay(clients[n % len(clients)])) for n in range(self._load.payers)]
         try:
             await asyncio.gather(*payers)
         finally:
@@ -149,21 +180,45 @@ class Payers:
         while True:
             transfers = self._ready.pop() if self._ready else self._made.take(self._load.batch)
             began_s = await self._schedule.turn()
-            if began_s is None:
+            if began_s is None or not await self._see_through(call, client, transfers, began_s):
                 return
-            while True:
-                try:
-                    done = await call(client, transfers)
-                except (NotCommitted, OutcomeUnknown) as error:
-                    # The same again under the same ids, as a payer would: its customer waits for all of that.
-                    self.record.errors[type(error).__name__] += 1
-                    if self._schedule.is_over():
-                        self.record.give_up(began_s)
-                        return
-                    await asyncio.sleep(_PAUSE_S)
-                else:
-                    self.record.note(began_s, done)
-                    break
+
+    async def _pay_shape(self, client: AsyncClient) -> None:
+        supply, last = self._supplies.pop(), None
+        while (began_s := await self._schedule.turn()) is not None:
+            last = supply.take()
+            if not await self._see_through(self._create_checked, client, last, began_s):
+                return
+        if last is not None:
+            # Holds that stay open expire.
+            with suppress(NotCommitted, OutcomeUnknown):
+                voided = await self._create_checked(client, last.closing())
+                self.record.done_in_all += voided
+
+    async def _see_through(
+        self, call: Callable[[AsyncClient, T], Awaitable[int]], client: AsyncClient, work: T, began_s: float
+    ) -> bool:
+        """Returns False if the time was over before it had an answer."""
+        while True:
+            try:
+                done = await call(client, work)
+            except (NotCommitted, OutcomeUnknown) as error:
+                # The same again under the same ids, as a payer would: its customer waits for all of that.
+                self.record.errors[type(error).__name__] += 1
+                if self._schedule.is_over():
+                    self.record.give_up(began_s)
+                    return False
+                await asyncio.sleep(_PAUSE_S)
+            else:
+                self.record.note(began_s, done)
+                return True
+
+    async def _create_checked(self, client: AsyncClient, batch: Batch) -> int:
+        """Returns how many transfers it has added to the ledger: intended refusals and repeats do not count."""
+        numbers = (await client.create_transfers(batch.transfers)).numbers
+        wrong = batch.wrong(numbers)
+        self.record.wrong_results.update(f"{found.wire_name} instead of {due.wire_name}" for found, due in wrong)
+        return (numbers if wrong else batch.expected).count(CreateTransferResult.CREATED)
 
     async def _create(self, client: AsyncClient, transfers: list[Transfer]) -> int:
         outcomes = await client.create_transfers(transfers)

@@ -93,6 +93,7 @@ class Record:
 
     slices: the first begins with the measurement. errors: answers other than yes, by name.
     unanswered: calls given up at the end, or never sent; their latency is how long they had waited.
+    wrong_results: in a load with a shape, those that a correct ledger does not give; it has its refusals by design.
     done_in_all: with those of the warm-up.
     """
 
@@ -102,6 +103,7 @@ class Record:
         self.slice_s = bucket_for(schedule.end_s - schedule.begin_s, buckets_max=_SLICES_MAX)
         self.slices: list[Slice] = []
         self.errors: Counter[str] = Counter()
+        self.wrong_results: Counter[str] = Counter()
         self.unanswered = 0
         self.done_in_all = 0
 

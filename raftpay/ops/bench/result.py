@@ -24,7 +24,8 @@ class Run(Struct, frozen=True, kw_only=True):
     """One load. done: transfers made, or accounts read; done_in_all: with the warm-up, as `nodes` count.
 
     load, title, payers, batch: as in Load. wanted_per_s: the rate that was asked for, or None.
-    errors, unanswered: as in Record. nodes: those that ran all the time and say what they use.
+    errors, wrong_results, unanswered: as in Record.
+    nodes: those that ran all the time and say what they use.
     client_processor_s: of the bench itself, without the warm-up's preparations. leaders: changes of leadership.
     slice_s, slices: what was answered when, from the end of the warm-up.
     """
@@ -47,6 +48,7 @@ class Run(Struct, frozen=True, kw_only=True):
     leaders: list[Mark]
     slice_s: float
     slices: list[Slice]
+    wrong_results: dict[str, int] = {}
 
 
 class Result(Struct, frozen=True, kw_only=True):
