@@ -26,6 +26,8 @@ PAYERS: Final = 64
 _PAUSE_S: Final = 0.02
 # A call has left the client by then.
 _SENDING_S: Final = 0.002
+# Batches with a shape that are made before a load. Small ones take long to make, and longer to send.
+_READY_MAX: Final = 500
 
 T = TypeVar("T")
 
@@ -150,7 +152,7 @@ class Payers:
             self._made = Transfers(accounts)
             self._ready = [self._made.take(load.batch) for _ in range(ready)][::-1]
         else:
-            orders, each = Orders(accounts), ready // load.payers
+            orders, each = Orders(accounts), min(ready, _READY_MAX) // load.payers
             self._supplies = [_Supply(batches(load.shape, load.batch, orders), each) for _ in range(load.payers)]
         self._schedule = Schedule(seconds, calls_per_s)
         self.record = Record(self._schedule)

@@ -64,7 +64,7 @@ class Orders:
     """An endless supply of random orders: a customer, another customer, a merchant, an amount and a reference."""
 
     def __init__(self, accounts: int) -> None:
-        dice, count = random.Random(1), max(DRAWN_MIN, 2 * accounts)
+        dice, count = random.Random(1), max(min(DRAWN_MIN, 100 * accounts + 1), 2 * accounts)
         names = [account_id(number) for number in range(accounts)]
         debits, distances = dice.choices(range(accounts), k=count), dice.choices(range(1, accounts), k=count)
         self._columns = (
