@@ -213,3 +213,36 @@ def test_access_does_not_widen_by_a_shared_name_or_an_empty_prefix(tmp_path: Pat
             assert [entry.name for entry in await admin.list_access()] == ["viewer"]
 
     run_scenario(scenario)
+
+
+def test_callers_that_share_a_client_get_the_results_that_each_would_get_alone(tmp_path: Path) -> None:
+    def chain(name: str, last: int = 0, *, amount: int = 1, debit: str = TILL) -> list[Transfer]:
+        return [hold(f"{name}-1", F.LINKED), Transfer(f"{name}-2", debit, "b", amount, flags=last)]
+
+    made, rolled_back = [R.CREATED] * 2, R.LINKED_EVENT_FAILED
+    calls = [
+        (chain("first"), made),
+        (chain("open", F.LINKED), [rolled_back, R.LINKED_EVENT_CHAIN_OPEN]),
+        (chain("second"), made),
+        (chain("poor", amount=5000), [rolled_back, R.EXCEEDS_CREDITS]),
+        (chain("second"), [R.EXISTS] * 2),
+        (chain("invalid", amount=-1), [rolled_back, R.AMOUNT_INVALID]),
+        (chain("third"), made),
+        ([Transfer("old", TILL, "shop:none", 1, flags=F.IMPORTED, timestamp=1)], [R.CREDIT_ACCOUNT_NOT_FOUND]),
+        (chain("fourth"), made),
+    ]
+
+    async def scenario() -> None:
+        async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
+            found = await asyncio.gather(*(results(shop, *events) for events, _ in calls))
+            paying = (results(shop, *events) for events in (chain("x"), chain("theft", debit="a"), chain("y")))
+            before, theft, after = await asyncio.gather(*paying, return_exceptions=True)
+            looking = (shop.lookup_accounts([id_]) for id_ in (TILL, "a"))
+            own, foreign = await asyncio.gather(*looking, return_exceptions=True)
+
+            assert found == [expected for _, expected in calls]
+            assert (before, type(theft), after) == (made, Rejected, made)
+            assert (own[0].debits_pending, own[0].debits_posted, type(foreign)) == (6, 6, Rejected)
+            assert await results(shop, settle("second-1"), settle("third-1")) == made
+
+    run_scenario(scenario)
