@@ -42,8 +42,3 @@ def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:
     It is always 0 without compiled code.
     """
     return native.applying.scan_transfers(transfers) if native.IS_COMPILED else (0, 0, 0)
-
-
-def count_plain(transfers: bytes | memoryview) -> int:
-    count, flags, _ = scan_transfers(transfers)
-    return 0 if flags else count
