@@ -6,10 +6,10 @@ from raftpay.operations import ShippingInfo
 from raftpay.recovery.bucket import BucketStore, ReplyError
 from raftpay.recovery.inheriting import Inheriting
 from raftpay.recovery.keeping import Keeping
-from raftpay.recovery.shipping import Shipping
+from raftpay.recovery.shipping import Shipping, _Mark
 from raftpay.recovery.target import Target
 from raftpay.replica.epochs import Epoch
-from raftpay.sim.story import SHIPPER, STATES, Story, Trial
+from raftpay.sim.story import LEASE_S, SHIPPER, STATES, Story, Trial
 from raftpay.sim.target import EVERYONE, Weather
 from tests.sim.remedies.mutations import ReadAs, Returns, Skipped
 from tests.sim.remedies.removal import Removal
@@ -54,6 +54,15 @@ REMOVALS: Final = (
         (ReadAs(ShippingInfo, "has_caught_up", lambda _info: True),),
         faults=("none",),
         story=Story(outage=EVERYONE, restarts=True),
+        violation="a healthy status is true",
+    ),
+    Removal(
+        "snapshot-proves-nothing",
+        "backup",
+        "a node that has just started calls the backup complete because that has its snapshot",
+        (ReadAs(_Mark, "is_current", lambda _mark: True),),
+        faults=("none",),
+        story=Story(lease_s=LEASE_S, outage=EVERYONE, cut=Weather.CONFLICTS, restarts=True),
         violation="a healthy status is true",
     ),
     Removal(
