@@ -98,7 +98,7 @@ def _lag(status: NodeStatus, view: ClusterView) -> int:
 
 
 def tables(settings: Settings, view: ClusterView) -> Iterator[Table | Text]:
-    yield _headline(view)
+    yield _headline(settings, view)
     # More does not fit into 80 columns; the JSON has the rest.
     numbers = ["term", "commit", "applied", "lag", "transfers", "uptime"]
     shown = table("node", "address", "role", *numbers, right=numbers, whole=["node", "address", "role"])
@@ -256,14 +256,14 @@ def _wrong_clocks(view: ClusterView) -> Iterator[Text]:
             yield Text(told, style="bold red")
 
 
-def _headline(view: ClusterView) -> Text:
+def _headline(settings: Settings, view: ClusterView) -> Text:
     members = [node for node in view.nodes if node.is_member]
     up = [node.status for node in members if node.status is not None]
     clusters = sorted({status.cluster_id for status in up})
     kind = "TEST COPY of cluster " if any(status.epoch.is_copy for status in up) else "cluster "
     waiting = sum(bool(status.waits_for) for status in up)
     count = f": {len(up)} of {len(members)} nodes up, " + (f"{waiting} of them waiting, " if waiting else "")
-    line = Text.assemble(kind, (", ".join(clusters) or "?", "bold"), count)
+    line = Text.assemble(kind, (", ".join(clusters) or settings.cluster_id() or "?", "bold"), count)
     if view.leader is not None:
         epoch = f" in epoch {view.leader.epoch.number}" if view.leader.epoch.number > 1 else ""
         if view.leader.refusal:

@@ -158,7 +158,8 @@ class FolderStore:
             if not self._root.is_dir():
                 # Creating it could fill the disk that an unmounted volume hides.
                 raise ConfigError(
-                    f"there is no folder {self._root}. If it is a volume, mount it; otherwise create the folder first"
+                    f"there is no folder {self._root}. Check the path, and that its volume is mounted. Only for a new "
+                    "backup target, create it"
                 )
 
     def identity(self) -> str:
