@@ -44,6 +44,7 @@ cdef extern from *:
     /* Without the empty asm, GCC drops calls of functions that do nothing but prefetch. */
     #define raftpay_prefetch(place) do { __builtin_prefetch(place); __asm__ volatile(""); } while (0)
     #define raftpay_room_of(column) ((column)->allocated)
+    #define raftpay_end_of(column) (((arrayobject *)(column))->data.as_longlongs + Py_SIZE(column))
     #define raftpay_set_size(column, size) ((column)->ob_size = (size))
     """
     const uint32_t RAFTPAY_SOURCE
@@ -58,6 +59,8 @@ cdef extern from *:
 
 cdef extern from "Python.h":
     ctypedef struct PyObject
+    # Where an array of 64 bits ends. Takes no reference, which would be a write to memory.
+    const void *end_of "raftpay_end_of" (PyObject *column) noexcept
     PyObject **PySequence_Fast_ITEMS(object items)
     Py_ssize_t Py_SIZE(object thing)
     bint PyUnicode_IS_ASCII(str text)
@@ -72,8 +75,10 @@ cdef enum:
     NANOSECONDS = 1000000000
     # How many transfers ahead memory is loaded.
     AHEAD = 12
+    # How far from a guess a search begins.
+    NEAR = 8
     # The names of so few accounts stay in the processor's cache.
-    CACHED_NAMES = 16384
+    CACHED_NAMES = 2048
     NO_AMOUNT = -1
     NO_LINK = -1
     # In place of the row of an account.

@@ -48,6 +48,22 @@ cdef class View:
     cdef inline Py_ssize_t count(self) noexcept:
         return Py_SIZE(self.flags)
 
+    cdef inline Py_ssize_t place_of(self, int64 row) except -1:
+        cdef Py_ssize_t place = row - self.first if self.rows is None else _place_of(self.rows, row)
+        assert 0 <= place < self.count()
+        return place
+
+    cdef void prefetch(self, Py_ssize_t place) noexcept:
+        """Loads what `read` will read."""
+        cdef Py_ssize_t number
+        cdef array column
+        for number in range(len(self.numbers)):
+            column = <array>self.numbers[number]
+            prefetch(column.data.as_chars + place * column.ob_descr.itemsize)
+        prefetch(self.ids._ends.data.as_longlongs + place)
+        prefetch(self.references._ends.data.as_longlongs + place)
+        prefetch(self.target_ids._ends.data.as_longlongs + place)
+
     cdef inline int read(self, Py_ssize_t place, Row *row) except -1:
         assert 0 <= place < self.count()
         row.row = self.first + place if self.rows is None else self.rows.data.as_longlongs[place]
@@ -77,15 +93,15 @@ cdef class View:
         self.target_ids.add(row.target_id)
         self.ids.add(row.id)
         self.references.add(row.reference)
-        (<int32_t *>_grow(self.debits, 1))[0] = row.debit
-        (<int32_t *>_grow(self.credits, 1))[0] = row.credit
-        (<int64 *>_grow(self.amounts, 1))[0] = row.amount
-        (<int64 *>_grow(self.timestamps, 1))[0] = row.timestamp
-        (<uint16_t *>_grow(self.codes, 1))[0] = row.code
-        (<uint16_t *>_grow(self.flags, 1))[0] = row.flags
-        (<int64 *>_grow(self.links, 1))[0] = row.link
-        (<int64 *>_grow(self.target_amounts, 1))[0] = row.target_amount
-        (<int64 *>_grow(self.timeouts, 1))[0] = row.timeout_s
+        _append[int32_t](self.debits, row.debit)
+        _append[int32_t](self.credits, row.credit)
+        _append[int64](self.amounts, row.amount)
+        _append[int64](self.timestamps, row.timestamp)
+        _append[uint16_t](self.codes, row.code)
+        _append[uint16_t](self.flags, row.flags)
+        _append[int64](self.links, row.link)
+        _append[int64](self.target_amounts, row.target_amount)
+        _append[int64](self.timeouts, row.timeout_s)
         return 0
 
     cdef int take_back(self) except -1:
@@ -111,7 +127,13 @@ cdef inline Py_ssize_t _last_not_above(list numbers, int64 wanted) except -2:
 cdef inline Py_ssize_t _place_of(array ascending, int64 wanted) except -1:
     """Where the number is. It must be there."""
     cdef const int64 *numbers = ascending.data.as_longlongs
-    cdef Py_ssize_t low = 0, half, count = Py_SIZE(ascending)
+    cdef Py_ssize_t low = 0, half, count = Py_SIZE(ascending), guess
+    if count > 2 * NEAR and numbers[0] <= wanted < numbers[count - 1]:
+        # The numbers are often spread evenly, and each step of the search below waits for memory.
+        guess = <Py_ssize_t>(<double>(wanted - numbers[0]) / (numbers[count - 1] - numbers[0]) * (count - 1))
+        guess = min(max(guess - NEAR, 0), count - 1 - 2 * NEAR)
+        if numbers[guess] <= wanted < numbers[guess + 2 * NEAR]:
+            low, count = guess, 2 * NEAR
     while count > 1:
         half = count // 2
         low += half if numbers[low + half] <= wanted else 0
@@ -146,7 +168,7 @@ cdef Balances _balances_of(accounts):
 
 cdef inline int _add_to_history(dict checkpoints, array rows, Balances *of, int32_t account, int64 row, int64 base) except -1:
     """Histories.add for one of the two accounts. rows: its history. base: Movements.base."""
-    (<int64 *>_grow(rows, 1))[0] = row
+    _append[int64](rows, row)
     return 0 if Py_SIZE(rows) % CHECKPOINT_ROWS else _checkpoint(checkpoints, rows, of, account, base)
 
 
@@ -184,9 +206,11 @@ cdef inline void _prefetch_history(list histories, int32_t account, int step) no
     if step == 0:
         prefetch(rows)
     elif step == 1:
+        # Its reference count, size and room may lie in two cache lines.
         prefetch(rows[0])
+        prefetch(<char *>rows[0] + 32)
     else:
-        prefetch((<array>rows[0]).data.as_longlongs + Py_SIZE(<object>rows[0]))
+        prefetch(end_of(rows[0]))
 
 
 def replay(books, block):
@@ -316,7 +340,7 @@ cdef class Tables:
     cdef int _read(self, int64 number, Row *row) except -1:
         """Movements.movement."""
         cdef View view = self._view_of(number)
-        return view.read(number - view.first if view.rows is None else _place_of(view.rows, number), row)
+        return view.read(view.place_of(number), row)
 
     cdef inline bint _find(self, uint64 fingerprint, Span id_, Row *row) except -1:
         """Whether a row in memory has the id."""
@@ -328,6 +352,23 @@ cdef class Tables:
                     return True
             place += 1
         return False
+
+    cdef int _prefetch_row(self, uint64 fingerprint, int step, Event *event) except -1:
+        """Loads what `_find` will read, in two steps. The second notes in the event which accounts the row has."""
+        cdef uint64 slot = fingerprint
+        while self._rows.slot(slot).number and self._rows.slot(slot).fingerprint != fingerprint:
+            slot += 1
+        cdef int64 row = self._rows.slot(slot).number - 1
+        if row < 0:
+            return 0
+        cdef View view = self._view_of(row)
+        cdef Py_ssize_t place = view.place_of(row)
+        if step == 0:
+            view.prefetch(place)
+        else:
+            prefetch(view.ids.at(place))
+            event.likely_debit, event.likely_credit = view.debits.data.as_ints[place], view.credits.data.as_ints[place]
+        return 0
 
     cdef int _read_pending(self, int64 slot, Row *row) except -1:
         """Movements.open_pending."""
@@ -345,8 +386,8 @@ cdef class Tables:
         row.link, row.target_amount, row.target_id = NO_LINK, 0, Span(NULL, 0)
         if row.flags & PENDING:
             row.link = self._deadlines._first_slot + Py_SIZE(self._deadlines._statuses)
-            (<uint8_t *>_grow(self._deadlines._statuses, 1))[0] = PENDING_OPEN
-            (<int64 *>_grow(self._pending_rows, 1))[0] = row.row
+            _append[uint8_t](self._deadlines._statuses, PENDING_OPEN)
+            _append[int64](self._pending_rows, row.row)
             self._opened += 1
             if row.timeout_s:
                 self._deadlines.add(row.timestamp + row.timeout_s * NANOSECONDS, row.link)

@@ -25,7 +25,7 @@ cdef inline bint _is_ascii(Span text) noexcept:
     return all_bits < 0x80
 
 
-cdef inline int _reserve(array column, Py_ssize_t more) except -1:
+cdef int _reserve(array column, Py_ssize_t more) except -1:
     """Makes room for so many more cells. A full batch is a whole block, which gets no more room than it needs."""
     cdef Py_ssize_t size = Py_SIZE(column)
     if size + more > room_of(column):
@@ -40,6 +40,23 @@ cdef inline void *_grow(array column, Py_ssize_t more) except NULL:
     _reserve(column, more)
     set_size(column, size + more)
     return column.data.as_chars + size * column.ob_descr.itemsize
+
+
+ctypedef fused Cell:
+    uint8_t
+    uint16_t
+    int32_t
+    int64
+
+
+cdef inline int _append(array column, Cell cell) except -1:
+    """The cell must have the column's type."""
+    cdef Py_ssize_t size = Py_SIZE(column)
+    if size == room_of(column):
+        _reserve(column, 1)
+    set_size(column, size + 1)
+    (<Cell *>column.data.as_voidptr)[size] = cell
+    return 0
 
 
 cdef inline int _shorten(array column, Py_ssize_t count) except -1:
@@ -90,8 +107,7 @@ cdef class Texts:
                 text.at = PyByteArray_AS_STRING(self._data) + offset
             memcpy(PyByteArray_AS_STRING(self._data) + self._size, text.at, text.size)
             self._size += text.size
-        (<int64 *>_grow(self._ends, 1))[0] = self._size
-        return 0
+        return _append[int64](self._ends, self._size)
 
     cdef inline int take_back(self) except -1:
         _shorten(self._ends, 1)

@@ -15,6 +15,7 @@ cdef struct Event:
     Text whole
     uint64 fingerprint, debit_fingerprint, credit_fingerprint, target_fingerprint
     int32_t debit, credit  # account rows, UNKNOWN or UNNAMED
+    int32_t likely_debit, likely_credit  # the same, or those of its target; only for loading memory ahead
 
 
 cdef struct Log:

@@ -28,6 +28,15 @@ cdef inline bint _names(int32_t named, int32_t account) noexcept:
     return named == account or named == UNNAMED
 
 
+cdef inline void _prefetch_balances(Balances *of, int32_t dr, int32_t cr) noexcept:
+    prefetch(&of.guards[dr])
+    prefetch(&of.guards[cr])
+    prefetch(&of.debits_pending[dr])
+    prefetch(&of.debits_posted[dr])
+    prefetch(&of.credits_pending[cr])
+    prefetch(&of.credits_posted[cr])
+
+
 cdef inline int _check_open(Balances *of, Row *row) noexcept:
     cdef uint8_t of_debit = of.guards[row.debit], of_credit = of.guards[row.credit]
     if (of_debit | of_credit) & FROZEN:
@@ -76,6 +85,7 @@ cdef class Engine(Tables):
     cdef dict _failed_ids, _recalled
     cdef TransferCommand _command
     cdef int _version
+    cdef Py_ssize_t _next_prefetch
     cdef bint _has_one_currency
     cdef readonly int64 answered
 
@@ -90,7 +100,9 @@ cdef class Engine(Tables):
         cdef Texts ids = Texts()
         cdef Event *event
         cdef Py_ssize_t place
+        cdef Event *ahead
         cdef Row row
+        cdef int step
         ids.reserve(command._id_bytes)
         _reserve(ids._ends, command._count)
         for place in range(command._count):
@@ -100,9 +112,13 @@ cdef class Engine(Tables):
             return ids
         self._begin()
         for place in range(command._count):
-            if place + AHEAD < command._count:
-                prefetch(self._rows.slot(command._events[place + AHEAD].target_fingerprint))
             event = &command._events[place]
+            if place + 3 * AHEAD < command._count:
+                prefetch(self._rows.slot((event + 3 * AHEAD).target_fingerprint))
+                for step in range(2):
+                    ahead = event + (2 - step) * AHEAD
+                    if ahead.target_id.size:
+                        self._prefetch_row(ahead.target_fingerprint, step, ahead)
             if event.target_id.size and not self._find(event.target_fingerprint, command.span(event.target_id), &row):
                 ids.add(command.span(event.target_id))
         self._end()
@@ -132,7 +148,7 @@ cdef class Engine(Tables):
         """Tries all transfers of the command. Returns one result number each."""
         cdef Py_ssize_t first = 0, size
         cdef list results = [CREATED] * command._count
-        self._command, self._version, self._results = command, version, results
+        self._command, self._version, self._results, self._next_prefetch = command, version, results, 0
         self._has_one_currency = len(self._accounts.shared_currencies) == 1
         self._find_accounts()
         self._begin()
@@ -165,26 +181,36 @@ cdef class Engine(Tables):
                 event.debit = names.row_of(event.debit_fingerprint, command.span(event.debit_account))
             if event.credit_account.size:
                 event.credit = names.row_of(event.credit_fingerprint, command.span(event.credit_account))
+            event.likely_debit, event.likely_credit = event.debit, event.credit
         return 0
 
-    cdef inline void _prefetch(self, Py_ssize_t place) noexcept:
-        """Loads what the transfers after this one need."""
-        if place + AHEAD >= self._command._count:
-            return
-        cdef Event *event = &self._command._events[place + AHEAD]
+    cdef int _prefetch(self, Py_ssize_t place) except -1:
+        """Loads what the transfers from this one on need. Each step says where the next one is, so each works on a
+        group of its own, the first step furthest ahead. Many loads in a row overlap; single ones would not.
+        """
+        cdef Py_ssize_t first, ahead
+        cdef Event *event
         cdef int step
-        prefetch(self._rows.slot(event.fingerprint))
-        prefetch(self._rows.slot(event.target_fingerprint))
-        if event.debit >= 0 and event.credit >= 0:
-            prefetch(&self._of.guards[event.debit])
-            prefetch(&self._of.guards[event.credit])
-            prefetch(&self._of.debits_pending[event.debit])
-            prefetch(&self._of.debits_posted[event.debit])
-            prefetch(&self._of.credits_pending[event.credit])
-            prefetch(&self._of.credits_posted[event.credit])
-        for step in range(3):
-            _prefetch_history(self._histories, (event - step * (AHEAD // 3)).debit, step)
-            _prefetch_history(self._histories, (event - step * (AHEAD // 3)).credit, step)
+        for step in range(6):
+            if 0 < step < 3 and not self._command._target_bytes:
+                continue
+            first = place + (6 - step) * AHEAD
+            for ahead in range(first, min(first + AHEAD, self._command._count)):
+                event = &self._command._events[ahead]
+                if step == 0:
+                    prefetch(self._rows.slot(event.fingerprint))
+                    prefetch(self._rows.slot(event.fingerprint + 2))
+                    prefetch(self._rows.slot(event.target_fingerprint))
+                elif step < 3:
+                    if event.target_id.size:
+                        self._prefetch_row(event.target_fingerprint, step - 1, event)
+                else:
+                    _prefetch_history(self._histories, event.likely_debit, step - 3)
+                    _prefetch_history(self._histories, event.likely_credit, step - 3)
+                if step == 5 and event.likely_debit >= 0 and event.likely_credit >= 0:
+                    _prefetch_balances(&self._of, event.likely_debit, event.likely_credit)
+        self._next_prefetch = place + AHEAD
+        return 0
 
     # Chains. A transfer that is not linked is a chain of one.
 
@@ -218,7 +244,8 @@ cdef class Engine(Tables):
         cdef Py_ssize_t place, failed
         cdef int result = CREATED
         for failed in range(first, end):
-            self._prefetch(failed)
+            if failed >= self._next_prefetch:
+                self._prefetch(failed)
             result = self._create(&events[failed], self._command.time + failed)
             if result != CREATED:
                 break
@@ -243,7 +270,6 @@ cdef class Engine(Tables):
         cdef Py_ssize_t place
         cdef Row found
         for place in range(first + 1, end):
-            self._prefetch(place)
             event = &self._command._events[place]
             if not self._is_ours(event) or not self._find(event.fingerprint, self._command.span(event.id), &found):
                 return False
