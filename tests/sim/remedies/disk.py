@@ -84,24 +84,28 @@ REMOVALS: Final = (
         "seed 5032",
         "a start relies on a rename that the killed process before it has not fsynced",
         (Skipped(SimDisk.fsync_folder, within=HardStateFile.open),),
+        first=14,
     ),
     Removal(
         "unreadable-hard-state",
         "D3",
         "an unreadable hard state is taken for no term and no vote",
         (Around(HardStateFile.open, forget_if_corrupt),),
+        first=4,
     ),
     Removal(
         "hard-state-crc",
         "D9",
         "the bytes of term and vote are not checked",
         (Returns(crc32c, ANY, within=_decode),),
+        first=15,
     ),
     Removal(
         "record-crc",
         "D9",
         "the bytes of an entry are not checked at the start",
         (Returns(crc32c, ANY, within=scan_records),),
+        first=18,
     ),
     Removal(
         "record-crc-when-read",
@@ -109,12 +113,14 @@ REMOVALS: Final = (
         "the bytes of an entry are not checked when it is read back",
         (Returns(crc32c, ANY, within=decode_payload),),
         faults=("rot",),
+        first=33,
     ),
     Removal(
         "corruption-is-no-torn-tail",
         "D9, D12",
         "what is wrong in the journal is cut as a torn tail, synced or not",
         (Skipped(_Scan.judge),),
+        first=18,
     ),
     Removal(
         "astray-is-no-torn-tail",
@@ -122,18 +128,21 @@ REMOVALS: Final = (
         "a newest record that the disk wrote elsewhere passes for a torn tail",
         (ReadAs(_Scan, "astray", lambda _scan: ""),),
         faults=("misdirect",),
+        first=28,
     ),
     Removal(
         "erase-at-cut",
         "D12",
         "a cut leaves the old records behind the new end",
         (Skipped(erase, within=Journal._cut), Skipped(SimFile.fdatasync, within=Journal._cut)),
+        first=3,
     ),
     Removal(
         "erase-torn-tail",
         "D12",
         "a start leaves the torn tail behind the new end",
         (Skipped(Marks.store_durably, within=_Scan.cut), Skipped(_Scan.erase_cut, within=_Scan.cut)),
+        first=19,
     ),
     Removal(
         "announce-cut",
@@ -149,6 +158,7 @@ REMOVALS: Final = (
         "a start does not finish the cut that a crash has interrupted",
         (Skipped(_Scan.finish_truncation),),
         faults=("torn", "exile"),
+        first=10,
     ),
     Removal(
         "marks-again",
@@ -185,5 +195,6 @@ REMOVALS: Final = (
         "a start does not finish the reset that a crash has interrupted",
         (Skipped(_Scan.finish_reset),),
         faults=("torn", "partition"),
+        first=46,
     ),
 )

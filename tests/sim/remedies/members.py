@@ -27,6 +27,7 @@ REMOVALS: Final = (
         "S10",
         "a change of the members is proposed while another is under way",
         (Returns(MemberChanges.is_under_way, False),),
+        first=4,
     ),
     Removal(
         "members-after-restart",
@@ -45,6 +46,7 @@ REMOVALS: Final = (
         "S23",
         "a change of the members stays in force when it is cut from the log",
         (Skipped(Configurations.truncate_from),),
+        first=3,
     ),
     Removal(
         "heard-until-committed",
@@ -63,6 +65,7 @@ REMOVALS: Final = (
             ReadAs(Hello, "incarnation", lambda _hello: ANY, within=Membership._count),
             ReadAs(HardStateFile, "incarnation", lambda _file: ANY, within=Membership._count),
         ),
+        first=11,
     ),
     Removal(
         "progress-of-a-disk",
@@ -80,6 +83,7 @@ REMOVALS: Final = (
             ReadAs(Hello, "is_fresh", lambda _hello: True, within=Foundation.found),
         ),
         faults=("volume",),
+        first=6,
     ),
     Removal(
         "older-copies",

@@ -51,24 +51,28 @@ REMOVALS: Final = (
         "S1",
         "a follower cuts what a message repeats, whether or not a term differs",
         (Returns(is_conflict, True),),
+        first=5,
     ),
     Removal(
         "previous-term",
         "5.3",
         "a follower appends behind an entry whose term it has not compared",
         (Instead(is_previous, lambda journal, index, _term: index <= journal.last_index),),
+        first=3,
     ),
     Removal(
         "old-terms",
         "5.1",
         "a follower takes entries from the leader of an old term",
         (Around(Elections.is_led_by, follow_old_leaders),),
+        first=3,
     ),
     Removal(
         "commit-verified",
         "S3",
         "a follower commits what the leader has committed, as far as its own log goes, verified or not",
         (Instead(Following.committed, lambda following, index: min(index, following._log.journal.last_index)),),
+        first=3,
     ),
     Removal(
         "verify-anew",
@@ -77,6 +81,7 @@ REMOVALS: Final = (
         (Instead(Following._is_of, lambda following, _leader, _term: bool(following.leader)),),
         nodes=5,
         faults=("exile", "partition"),
+        first=5,
     ),
     Removal(
         "reply-terms",
@@ -85,12 +90,14 @@ REMOVALS: Final = (
         (Around(Elections.is_followed_by, count_old_replies),),
         nodes=5,
         faults=("exile",),
+        first=12,
     ),
     Removal(
         "refusal-steps-back",
         "S7",
         "a refusal does not move the next index back, so that the same message is sent again",
         (Instead(Progress._next_after, lambda progress, _refusal, _last_index: progress.next_index),),
+        first=3,
     ),
     Removal(
         "full-disk-stops-acknowledging",
@@ -111,5 +118,6 @@ REMOVALS: Final = (
         "D16",
         "after a start everything in the journal counts as committed",
         (Instead(RaftLog.getRaftCommitIndex, lambda log: max(1, log.journal.last_index)),),
+        first=16,
     ),
 )

@@ -31,6 +31,7 @@ REMOVALS: Final = (
         "an entry that was written again counts as synced at once",
         (Unwritten(Journal, "synced_index", within=Journal._write_again),),
         faults=("rot", "unreadable", "misdirect"),
+        first=3,
     ),
     Removal(
         "mended-header-is-unsynced",
@@ -38,6 +39,7 @@ REMOVALS: Final = (
         "the entries behind a header that was written again count as synced at once",
         (Around(Journal._write_again, unsync_last_entry_only, within=Journal.rewrite_header),),
         faults=("unreadable",),
+        first=3,
     ),
     Removal(
         "end-of-what-is-synced",
@@ -45,5 +47,6 @@ REMOVALS: Final = (
         "what is not synced yet of a segment that is full counts as room that has to be zero",
         (Around(Journal.reading, end_every_full_segment),),
         faults=("slow", "power", "rot"),
+        first=11,
     ),
 )

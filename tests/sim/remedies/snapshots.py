@@ -47,6 +47,7 @@ REMOVALS: Final = (
         "S4",
         "a snapshot that is behind the state is fetched and installed over it",
         (Returns(Engine._has_applied, False),),
+        first=6,
     ),
     Removal(
         "log-begins-anew",
@@ -78,6 +79,7 @@ REMOVALS: Final = (
         "a leader goes on giving a snapshot that is damaged on its disk",
         (Skipped(Snapshots.doubt),),
         faults=("rot", "wipe"),
+        first=8,
     ),
     Removal(
         "doubt-sealed-files",
@@ -85,6 +87,7 @@ REMOVALS: Final = (
         "a follower goes on asking a leader for a file of sealed history that is damaged on its disk",
         (ReadAs(Fetching, "damaged", lambda _fetching: {}),),
         faults=("rot", "upgrade"),
+        first=3,
     ),
     Removal(
         "start-from-snapshot",
@@ -97,6 +100,7 @@ REMOVALS: Final = (
         "D5, D6",
         "a start does not finish the install that a crash has interrupted",
         (Skipped(Journal.reset, within=reconcile),),
+        first=11,
     ),
     Removal(
         "no-empty-state",
@@ -104,6 +108,7 @@ REMOVALS: Final = (
         "a node whose snapshots are unreadable goes on with the state that it has",
         (ReadAs(Journal, "first_index", lambda _journal: 1, within=reconcile),),
         faults=("rot", "kill", "unreadable"),
+        first=6,
     ),
     Removal(
         "compact-behind-verified",
@@ -131,5 +136,6 @@ REMOVALS: Final = (
         "the bytes of a snapshot are not checked",
         (Returns(crc32c, ANY, within=(_read_block, SnapshotStore.chunks, SnapshotStore._verify)),),
         faults=("rot", "kill"),
+        first=36,
     ),
 )

@@ -47,6 +47,7 @@ REMOVALS: Final = (
         (ReadAs(Epoch, "origin", lambda _epoch: Epoch(), within=Following._has_taken_over),),
         faults=("wipe", "transfer"),
         story=Story(ending=Ending.SWITCH),
+        first=2,
     ),
     Removal(
         "heir-waits-for-the-lease",
