@@ -88,6 +88,7 @@ class Vault:
         self.shipped_index, self.has_lost = 0, False
         # What the target had when everything was lost, and what must be in that; None for no promise.
         self._left: tuple[dict[str, bytes], int | None] | None = None
+        self._deleted: dict[str, bytes] = {}
         self._lost_s = math.inf
         if self.is_used:
             schedule.at(self._rng.uniform(*LOST_S), self._lose_all)
@@ -115,7 +116,14 @@ class Vault:
             self._invariants.trace.note("the target loses", len(lost), kind)
             self.has_lost = self.has_lost or kind != LEASES
             for name in lost:
-                del self.objects[name]
+                self._deleted[name] = self.objects.pop(name)
+
+    def undelete(self) -> None:
+        """The operator gets back what the target has lost, as from a versioned bucket."""
+        if self._deleted:
+            self._invariants.trace.note("the operator undeletes", len(self._deleted))
+        self.objects.update(self._deleted)
+        self._deleted.clear()
 
     def _shipped(self, index: int) -> None:
         self.shipped_index = max(self.shipped_index, index)

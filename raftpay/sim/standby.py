@@ -137,6 +137,9 @@ class Standby:
         with self._vault.rebuilt(self._vault.objects, accepts_gap=self.is_restored) as books:
             cluster = None if isinstance(books, str) else self._try_fill(books)
         if cluster is None:
+            # With the first cluster gone, nothing else would ever make the backup restorable.
+            if EVERYONE in self._vault.way.cuts:
+                self._vault.undelete()
             self._schedule.after(AGAIN_S if not self._vault.has_lost else 5 * AGAIN_S, self._fill)
             return
         self.cluster, self._vault.way.is_sound = cluster, self._is_over or not self._story.fair
