@@ -93,7 +93,7 @@ def test_the_manual_stays_short() -> None:
 
 
 def test_the_headline_figures_are_those_of_the_performance_page() -> None:
-    headline = set(re.findall(r"[\d,]+000.[\d,]+000", (ROOT / "README.md").read_text()))
+    headline = set(re.findall(r"\| [\d,]+000 \|", (ROOT / "README.md").read_text()))
 
     assert headline
     assert [figure for figure in headline if figure not in (ROOT / "docs/reference/performance.md").read_text()] == []

@@ -30,6 +30,15 @@ def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired() -
     assert any("the target loses" in line for line in lines)
 
 
+def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness() -> None:
+    lines: list[str] = []
+
+    outcome = simulate(Plan(183473070117, requests=50, only=()), lines.append)
+
+    assert (outcome.violation, outcome.what) == ("", "")
+    assert any("the operator undeletes" in line for line in lines)
+
+
 @pytest.mark.parametrize(
     "removal", [one for one in (*backups.REMOVALS, *standbys.REMOVALS) if one.violation], ids=lambda one: one.name
 )
