@@ -48,7 +48,11 @@ def drill_restore(folder: Path, course: Course, say: Callable[[str], None]) -> N
     ):
         course.cluster_id, course.acks = cluster.config.cluster_id, payers.acks
         payers.wait_for_more(course.step)
-        wait_backed_up(backups, course.cluster_id, None, index=1)
+        # So that the payers' accounts are in the backup, however soon the disks are lost.
+        leader = cluster.address(cluster.wait_leader())
+        wait_backed_up(
+            backups, course.cluster_id, None, index=ask_patiently(leader, Operations.status, Request()).applied_index
+        )
         payers.wait_for_more(course.step)
         course.disaster = "all disks are lost"
         lose(cluster, cluster.names, payers, course)
