@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from raftpay.config import parse, render_local
+from raftpay.config import ClusterConfig, parse, render_local
 from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger import Ledger
 from raftpay.ledger.window import WindowSizes
@@ -87,13 +87,8 @@ def restore(
     text = "" if into is None else _local_file(settings, backups, into)
     config = settings.cluster() if into is None else parse(text, into.absolute() / CONFIG_NAME)
     is_standby = config.standby is not None and not is_copy
-    if points and is_standby and not dry_run:
-        raise ConfigError(
-            f"{config.path} has a section [standby]: the nodes would follow the backup past the point that you want. "
-            "Remove the section, and run this again. Nothing was written"
-        )
     if not dry_run:
-        check_none_runs({node.name: node.client for node in config.nodes.values()})
+        _check_may_fill(config, would_pass_point=is_standby and bool(points))
     history = _history(backups, config.cluster_id, founding)
     if not points:
         _check_reaches_end(history, url, is_standby=is_standby)
@@ -125,6 +120,15 @@ def restore(
         if not dry_run:
             say(_replacing(history))
     return ExitCode.OK
+
+
+def _check_may_fill(config: ClusterConfig, *, would_pass_point: bool) -> None:
+    if would_pass_point:
+        raise ConfigError(
+            f"{config.path} has a section [standby]: the nodes would follow the backup past the point that you want. "
+            "Remove the section, and run this again. Nothing was written"
+        )
+    check_none_runs({node.name: node.client for node in config.nodes.values()})
 
 
 def check_none_runs(addresses: Mapping[str, str]) -> None:
