@@ -73,11 +73,11 @@ class Books:
         self.made += count
         return [transfer(number, flags) for number in range(self.made - count, self.made)]
 
-    def apply(self, events: list[Transfer]) -> Iterator[None]:
+    def apply(self, events: list[Transfer], version: int = COMMAND_VERSION) -> Iterator[None]:
         """As the engine does it: prepared part by part, then applied."""
         self.index += 1
         command = Command(self.ledger.time + 1, [CreateTransfers(events)])
-        payload = bytes((COMMAND_VERSION,)) + msgspec.msgpack.encode(command)
+        payload = bytes((version,)) + msgspec.msgpack.encode(command)
         while not self.machine.prepare(self.index, payload):
             yield
         yield
@@ -115,10 +115,10 @@ def reversals(ids: Iterable[str]) -> list[Transfer]:
 
 @pytest.fixture(scope="module")
 def full_batch(books: Books) -> int:
-    """The calls of applying 8,190 reversals of transfers that were just made."""
+    """The calls of applying 8,190 reversals of new transfers in Python, which takes those of version 1."""
     made = books.new(BATCH_EVENTS_MAX)
     books.most_work(lambda books: books.apply(made))
-    return books.most_work(lambda books: books.apply(reversals(event.id for event in made)))[0]
+    return books.most_work(lambda books: books.apply(reversals(event.id for event in made), version=1))[0]
 
 
 OLD: Final = [1 + number * 7919 % (TRANSFERS - 1000) for number in range(BATCH_EVENTS_MAX)]

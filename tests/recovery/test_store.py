@@ -173,7 +173,7 @@ def test_a_place_that_cannot_be_used_is_named(tmp_path: Path, bucket: str, monke
         ("/mnt/backup", expected),
         ("s3:///backup", expected),
         ("s3://pay backup/example", "expected a name of letters"),
-        ((tmp_path / "unmounted").as_uri(), "mount it"),
+        ((tmp_path / "unmounted").as_uri(), "volume is mounted"),
     ):
         with pytest.raises(ConfigError, match=complaint):
             open_store(url)
@@ -237,7 +237,7 @@ def test_nothing_counts_as_missing_while_the_folder_is(tmp_path: Path) -> None:
     store = FolderStore(tmp_path / "unmounted")
 
     for look in (store.get, store.has, store.list):
-        with pytest.raises(ConfigError, match="mount it"):
+        with pytest.raises(ConfigError, match="volume is mounted"):
             look("log")
     with pytest.raises(StorageError):
         store.put_new("log/1", b"")
