@@ -27,7 +27,8 @@ def sync_folder(fd: int) -> None:
 
 def _try_full_sync(fd: int) -> bool:
     """On macOS fsync leaves the data in the drive's cache; F_FULLFSYNC flushes that too (fsync(2))."""
-    command = getattr(fcntl, "F_FULLFSYNC", None)
+    # Not getattr: for a missing name a module builds an error, and every commit would pay for that.
+    command = vars(fcntl).get("F_FULLFSYNC")
     if command is None:
         return False
     try:
