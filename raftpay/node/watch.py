@@ -35,7 +35,7 @@ class DataWatch:
     def __init__(self, replica: Replica) -> None:
         """Raises StorageError."""
         assert isinstance(replica.disk, RealDisk)
-        self._path, self._replica = replica.disk.root, replica
+        self._path, self._path_of, self._replica = replica.disk.root, replica.disk.path_of, replica
         self._files = DirectoryWatch(replica.disk, replica.journal, replica.hard_state)
         self._loop = asyncio.get_running_loop()
         self._timer = self._loop.call_later(LOOK_EVERY_S, self._look)
@@ -135,7 +135,7 @@ class DataWatch:
     def _is_here(self, name: str, size_bytes: int) -> bool:
         """Only the size is compared; the scrub reads the content."""
         try:
-            return os.stat(self._path / name).st_size == size_bytes
+            return os.stat(self._path_of(name)).st_size == size_bytes
         except (FileNotFoundError, NotADirectoryError):
             return False
         except OSError as error:

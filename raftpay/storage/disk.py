@@ -195,7 +195,7 @@ class RealFile:
         except OSError as error:
             raise storage_error(error, f"reading the size of {self.name}") from error
 
-    def is_at(self, path: Path) -> bool:
+    def is_at(self, path: str) -> bool:
         """Whether the path still leads to this very file."""
         try:
             return os.path.samestat(os.fstat(self._fd), os.stat(path))
@@ -238,9 +238,13 @@ class RealDisk:
     def __init__(self, root: Path) -> None:
         self.root = root
 
+    def path_of(self, name: str) -> str:
+        """Joining paths with pathlib costs more than the `stat` that follows, and a node makes dozens a second."""
+        return f"{self.root}/{name}"
+
     def open(self, name: str) -> RealFile:
         try:
-            return RealFile(os.open(self.root / name, os.O_RDWR | os.O_CLOEXEC), name)
+            return RealFile(os.open(self.path_of(name), os.O_RDWR | os.O_CLOEXEC), name)
         except OSError as error:
             raise storage_error(error, f"opening {name} in {self.root}") from error
 
@@ -260,7 +264,7 @@ class RealDisk:
 
     def exists(self, name: str) -> bool:
         try:
-            os.stat(self.root / name)
+            os.stat(self.path_of(name))
         except (FileNotFoundError, NotADirectoryError):
             return False
         except OSError as error:

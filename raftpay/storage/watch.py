@@ -78,7 +78,7 @@ class DirectoryWatch:
 
     def _is_in_place(self, file: DiskFile) -> bool:
         assert isinstance(file, RealFile), file
-        return file.is_at(self._disk.root / file.name)
+        return file.is_at(self._disk.path_of(file.name))
 
     def _has_its_entries(self, segment: JournalSegment) -> bool:
         """`cp` overwrites a file in place. An older copy has zeros where later entries were."""
