@@ -115,6 +115,9 @@ def children_pay_while_the_parent_does() -> None:
             if os.getpid() != parent:
                 time.sleep(LIMIT_S)  # A child inherits greenlets.
 
+    if PATCH.startswith("gevent"):
+        # gevent does this only after its first fork; if that child has ended by then, waitpid never returns.
+        sys.modules["gevent"].get_hub().loop.install_sigchld()
     parent = os.getpid()
     payers = in_threads(2, keep_paying)
     for number in range(6):
