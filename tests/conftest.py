@@ -2,6 +2,7 @@
 
 import os
 import signal
+from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Iterator
 
 import pytest
@@ -61,3 +62,19 @@ def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     """A retry that is under way when the deadline passes turns "it did not happen" into "unknown", and rightly so."""
     for name in ("SEARCH_PAUSE_S", "SEARCH_PAUSE_S_MAX", "FOLLOW_PAUSE_S"):
         monkeypatch.setattr(f"raftpay.client.routing.{name}", 3600.0)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_leak_at_a_closed_server() -> Iterator[None]:
+    """asyncio leaks a connection that it accepts just before its server is closed; a later test gets the warning."""
+    accept = BaseSelectorEventLoop._accept_connection2
+
+    async def accept_if_open(loop, factory, connection, extra, sslcontext=None, server=None, *rest, **more):
+        if server is not None and server._sockets is None:
+            connection.close()
+        else:
+            await accept(loop, factory, connection, extra, sslcontext, server, *rest, **more)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BaseSelectorEventLoop, "_accept_connection2", accept_if_open)
+        yield

@@ -153,6 +153,9 @@ def test_a_sealed_file_that_rotted_is_put_right_for_the_backup(run_cluster: RunC
     async def scenario() -> None:
         async with run_cluster(settings, start=False) as cluster:
             await begin(cluster)
+            # Its first state is done, so the next one has the snapshot that is taken below.
+            first = min(await cluster.followers(), key=lambda node: node.name)
+            await until(lambda: first.shipping.shipped_index)
             target.rename(away)
             await until(sealed(cluster, 3))
             followers = await cluster.followers()

@@ -109,7 +109,10 @@ def test_the_backup_of_a_cluster_in_use_is_restored_beside_it(live: LocalCluster
 def test_what_reaches_the_backup_after_the_drill_began_counts_as_lost(live: LocalCluster, tmp_path: Path) -> None:
     assert live.config.backup is not None
     target, stalled = Path(live.config.backup.target.removeprefix("file://")), tmp_path / "stalled"
-    shutil.copytree(target, stalled, ignore=shutil.ignore_patterns(".*"))
+    with Client(live.addresses) as client:
+        index = client.trial_balance().index
+    wait_backed_up(open_backups(live.config.backup.target, None), live.config.cluster_id, None, index=index)
+    shutil.copytree(target, stalled, ignore=shutil.ignore_patterns(".*", "parts"))
     with Client(live.addresses) as client:
         client.create_transfers([Transfer("late", "a", "b", 55)])
     words = ["--live", "--config", str(live.config_path), "--from", stalled.as_uri(), "--out", str(tmp_path / "out")]
