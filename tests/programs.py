@@ -1,21 +1,64 @@
-"""`python -m tests.programs FOLDER`: programs that the tests need and that are no Python packages, from conda-forge."""
+"""`python -m tests.programs FOLDER`: programs that the tests need and that are no Python packages. Needs no root.
+
+They come from conda-forge, and from Debian where conda-forge has no build. A program of the second kind that is on the
+PATH already is used as it is.
+"""
 
 import asyncio
 import os
+import shutil
+import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
-from rattler import Platform, install, solve
+from rattler import Platform, VirtualPackage, install, solve
 
-PROGRAMS = ["seaweedfs ==4.18"]
+# Firefox does not declare the libraries that it loads.
+FROM_CONDA_FORGE = ["seaweedfs ==4.18", "firefox ==157.0", "geckodriver ==0.37.1", "gtk3", "alsa-lib", "xorg-libx11"]
+FROM_DEBIAN = ["prometheus", "promtool", "nats-server"]
 
 
 async def fetch(folder: Path) -> None:
-    records = await solve(["conda-forge"], PROGRAMS, platforms=[Platform.current(), Platform("noarch")])
+    platforms = [Platform.current(), Platform("noarch")]
+    records = await solve(
+        ["conda-forge"], FROM_CONDA_FORGE, platforms=platforms, virtual_packages=VirtualPackage.detect()
+    )
     await install(records, target_prefix=folder)
 
 
+def unpack_from_debian(programs: list[str], folder: Path) -> None:
+    """With package lists of its own, because the system's may be missing, and only root can update them."""
+    if not shutil.which("apt-get"):
+        sys.exit(f"The tests need {', '.join(programs)}. Install them on the PATH, then run `make test` again.")
+    with tempfile.TemporaryDirectory() as name:
+        scratch = Path(name)
+        (scratch / "partial").mkdir()
+        apt = ["apt-get", "-qq", f"-oDir::State::Lists={name}", f"-oDir::Cache={name}", "-oAPT::Sandbox::User=root"]
+        subprocess.run([*apt, "update"], check=True)
+        # A pattern, because only newer releases of Debian have promtool in a package of its own.
+        pattern = f'?name("^(prometheus|{"|".join(programs)})$")'
+        subprocess.run([*apt, "download", pattern], check=True, cwd=scratch)
+        for package in scratch.glob("*.deb"):
+            subprocess.run(["dpkg-deb", "--extract", package, scratch / "root"], check=True)
+        for program in programs:
+            shutil.copy(next((scratch / "root/usr").glob(f"*bin/{program}")), folder)
+
+
+def main(folder: Path) -> None:
+    asyncio.run(fetch(folder))
+    missing = []
+    for program in FROM_DEBIAN:
+        (folder / "bin" / program).unlink(missing_ok=True)
+        if found := shutil.which(program):
+            (folder / "bin" / program).symlink_to(found)
+        else:
+            missing.append(program)
+    if missing:
+        unpack_from_debian(missing, folder / "bin")
+
+
 if __name__ == "__main__":
-    asyncio.run(fetch(Path(sys.argv[1])))
+    main(Path(sys.argv[1]))
     # A thread of rattler may still use the interpreter, and then crashes while that is shut down.
     os._exit(0)
