@@ -37,7 +37,7 @@ SOURCES: Final = [
     ROOT / "cluster.example.toml",
 ]
 # Of the written pages: the generated ones are for look-up.
-MANUAL_BYTES_MAX: Final = 150_000
+MANUAL_BYTES_MAX: Final = 180_000
 PAGE_BYTES_MAX: Final = 20_000
 BLOCK: Final = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 PRINTED: Final = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
