@@ -21,10 +21,10 @@ from bench.beside import BESIDE, measure_beside
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.failover import measure_gaps
 from raftpay.client import Client
-from raftpay.ops.bench.loads import LOADS, Load, Payers, Place, Transfers, run_load
-from raftpay.ops.bench.record import Record, Schedule
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.picture.timeline import percentile
+from raftpay.drills.bench.loads import LOADS, Load, Payers, Place, Transfers, run_load
+from raftpay.drills.bench.record import Record, Schedule
+from raftpay.drills.picture.timeline import percentile
+from raftpay.local.cluster import LocalCluster
 
 FSYNCS = 300
 # For each second of a row, so that it measures client and cluster, not the making of transfers.

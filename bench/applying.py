@@ -19,11 +19,11 @@ from bench.cluster import ACCOUNTS
 from raftpay import native
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
+from raftpay.drills.bench.books import CURRENCY, account_id
+from raftpay.drills.bench.loads import Transfers
 from raftpay.ledger import Account, Ledger
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.node.run import keep_memory
-from raftpay.ops.bench.books import CURRENCY, account_id
-from raftpay.ops.bench.loads import Transfers
 from raftpay.replica.machine import Machine
 from raftpay.service.requests import build_command, check_create_accounts, check_create_transfers
 from raftpay.storage.disk import RealDisk

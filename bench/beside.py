@@ -5,8 +5,8 @@ from multiprocessing.connection import Connection
 from typing import Final
 
 from bench.cluster import ACCOUNTS
-from raftpay.ops.bench.loads import LOADS, PAYERS, Load, Payers, Place, run_load
-from raftpay.ops.bench.record import Record
+from raftpay.drills.bench.loads import LOADS, PAYERS, Load, Payers, Place, run_load
+from raftpay.drills.bench.record import Record
 
 # The small ones, with their calls per second.
 BESIDE: Final = {

@@ -1,13 +1,13 @@
-"""A new cluster on this machine, with the accounts between which the loads of raftpay.ops.bench pay."""
+"""A new cluster on this machine, with the accounts between which the loads of raftpay.drills.bench pay."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftpay.ops.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing
-from raftpay.ops.bench.loads import Place, run_load
+from raftpay.drills.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing
+from raftpay.drills.bench.loads import Place, run_load
+from raftpay.local.cluster import LocalCluster
 from raftpay.ops.certificates import make_authorities, make_client_certificate, make_node_certificate
-from raftpay.ops.local import LocalCluster
 
 ACCOUNTS = 10_000
 

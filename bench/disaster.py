@@ -20,14 +20,14 @@ from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.large_books import CLUSTER, LargeBooks
 from raftpay.client import Client
 from raftpay.config import load, render_local
+from raftpay.drills.bench.loads import Load, Payers, run_load
+from raftpay.drills.bench.record import Record
 from raftpay.ledger import Account, Transfer
 from raftpay.ledger.logged import read_command
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.ledger.window import WindowSizes
-from raftpay.ops.bench.loads import Load, Payers, run_load
-from raftpay.ops.bench.record import Record
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.ports import free_pairs
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import free_pairs
 from raftpay.raft.entries import REGULAR
 from raftpay.recovery.backups import Backups, SavedState
 from raftpay.recovery.restoring import restore

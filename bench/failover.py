@@ -7,9 +7,9 @@ import time
 from dataclasses import dataclass
 
 from bench.cluster import ACCOUNTS, place_of
-from raftpay.ops.bench.loads import Transfers
+from raftpay.drills.bench.loads import Transfers
+from raftpay.local.cluster import LocalCluster
 from raftpay.ops.check import check_books
-from raftpay.ops.local import LocalCluster
 
 TASKS = 8
 LOAD_BEFORE_S = 1.0

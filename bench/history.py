@@ -19,11 +19,11 @@ import msgspec
 
 from bench.cluster import loaded_cluster, place_of
 from raftpay.client import AsyncClient, NodeStatus
+from raftpay.drills.bench.loads import Load, Payers, Transfers, run_load
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.types import BATCH_EVENTS_MAX, Transfer
-from raftpay.ops.bench.loads import Load, Payers, Transfers, run_load
+from raftpay.local.cluster import LocalCluster
 from raftpay.ops.check import check_books
-from raftpay.ops.local import LocalCluster
 from raftpay.ops.rebuild import put_aside
 
 ACCOUNTS = 100_000

@@ -17,8 +17,8 @@ import msgspec
 
 import raftpay
 from raftpay import Account, AsyncClient, Transfer, TransferFlag, native
-from raftpay.ops.bench.loads import run_load
-from raftpay.ops.local import LocalCluster
+from raftpay.drills.bench.loads import run_load
+from raftpay.local.cluster import LocalCluster
 
 DEADLINE_S: Final = 120.0
 # Nodes that together use less of a core have finished sealing and taking snapshots.

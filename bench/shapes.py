@@ -26,11 +26,11 @@ from typing import IO, Any, Final
 import msgspec
 
 from bench.cluster import ACCOUNTS
+from raftpay.drills.bench import shapes
+from raftpay.drills.bench.books import CURRENCY, SHAPE_ACCOUNTS, account_id
+from raftpay.drills.bench.loads import PAYERS, Transfers
+from raftpay.drills.bench.shapes import Batch, Orders, Shape
 from raftpay.ledger import BATCH_EVENTS_MAX, Account
-from raftpay.ops.bench import shapes
-from raftpay.ops.bench.books import CURRENCY, SHAPE_ACCOUNTS, account_id
-from raftpay.ops.bench.loads import PAYERS, Transfers
-from raftpay.ops.bench.shapes import Batch, Orders, Shape
 
 HERE: Final = Path(__file__).resolve().parents[1]
 PARTS: Final = ("release", "batches", "tasks", "holds")

@@ -12,7 +12,7 @@ import pytest
 
 if TYPE_CHECKING:
     from raftpay.client import Client
-    from raftpay.ops.local import LocalCluster
+    from raftpay.local.cluster import LocalCluster
 
 
 @pytest.fixture(scope="session")
@@ -44,7 +44,7 @@ def _run_cluster(folder: Path) -> Iterator["LocalCluster"]:
             "pip install '.[server]' in its source folder",
             pytrace=False,
         )
-    from raftpay.ops.local import LocalCluster  # noqa: PLC0415  see the top of the file
+    from raftpay.local.cluster import LocalCluster  # noqa: PLC0415  see the top of the file
 
     cluster = LocalCluster(folder)
     try:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from raftpay.ops.local import LocalCluster
+from raftpay.local.cluster import LocalCluster
 from tests.scripted_s3 import ScriptedS3, keep_s3_clients_local
 
 # When all stop at once nobody is left to hand leadership to; the leader need not look for long.

@@ -16,10 +16,10 @@ from pathlib import Path
 from raftpay.client import Client
 from raftpay.config import load
 from raftpay.ledger import Account, Transfer
+from raftpay.local.ports import free_ports
 from raftpay.ops.found import found
 from raftpay.ops.members import ClusterView, view_cluster
 from raftpay.ops.new_cluster import CLIENT_PORT, PEER_PORT, make_cluster
-from raftpay.ops.ports import free_ports
 from tests.hosts import Hosts, are_permitted, command_inside
 
 DEADLINE_S = 30.0

@@ -13,7 +13,7 @@ from typing import Self
 from urllib.parse import parse_qsl, unquote, urlsplit
 from xml.sax.saxutils import escape
 
-from raftpay.ops.ports import LOOPBACK
+from raftpay.local.ports import LOOPBACK
 
 # Nothing listens there.
 DEAD_ENDPOINT = f"http://{LOOPBACK}:1"

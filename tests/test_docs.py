@@ -22,7 +22,7 @@ import pytest
 
 from raftpay import Client, OutcomeUnknown, Transfer, config
 from raftpay.ledger.types import ACTS
-from raftpay.ops.local import LocalCluster
+from raftpay.local.cluster import LocalCluster
 from raftpay_cli.command import ShortGroup
 from raftpay_cli.root import root
 from tests.payments.scripted_node import Fate, ScriptedNode

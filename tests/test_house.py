@@ -41,12 +41,16 @@ FLOORS = {
     "ops": 7,
     "sim": 7,
     "raftpay": 7,
-    "raftpay_cli": 8,
-    "pytest_plugin": 8,
+    "local": 8,
+    "drills": 9,
+    "raftpay_cli": 10,
+    "pytest_plugin": 10,
 }
 # Rooms of one floor do not import each other, with these doors as the exceptions.
 SIDE_DOORS = {
     ("raftpay", "node"): "the front door re-exports nothing of the node, but may name it for lazy loading",
+    ("ops", "local"): "ops/local.py and ops/ports.py keep the paths of earlier releases importable",
+    ("ops", "drills"): "so does ops/drills/",
     ("archive", "storage"): "sealed files lie on the disk that storage gives, and a simulation stands in for it there",
     ("ledger", "errors"): "the errors are a floor of their own, below everything",
     ("ledger", "native"): "the compiled part of the ledger, which knows it only by what it is given",

@@ -8,8 +8,8 @@ import pytest
 from raftpay import native
 from raftpay.client import Client
 from raftpay.ledger.types import Account, Transfer
+from raftpay.local.cluster import LocalCluster
 from raftpay.ops.check import check_books
-from raftpay.ops.local import LocalCluster
 
 DEADLINE_S = 60.0
 BATCH = 8000

@@ -1,4 +1,4 @@
-"""`raftpay bench …`: what the cluster does for its clients, measured by raftpay.ops.bench."""
+"""`raftpay bench …`: what the cluster does for its clients, measured by raftpay.drills.bench."""
 
 import asyncio
 import os
@@ -10,14 +10,14 @@ import click
 import msgspec
 
 from raftpay.client import NodeStatus
+from raftpay.drills.bench.bench import Bench
+from raftpay.drills.bench.books import CURRENCY, PREFIX, SHAPE_ACCOUNTS
+from raftpay.drills.bench.compare import differences, other_settings
+from raftpay.drills.bench.loads import LOADS, PAYERS, Load, Place, run_load
+from raftpay.drills.bench.result import FORMAT_VERSION, Result
+from raftpay.drills.picture.latency import Row, render_latencies
 from raftpay.errors import ConfigError
 from raftpay.ledger.types import BATCH_EVENTS_MAX
-from raftpay.ops.bench.bench import Bench
-from raftpay.ops.bench.books import CURRENCY, PREFIX, SHAPE_ACCOUNTS
-from raftpay.ops.bench.compare import differences, other_settings
-from raftpay.ops.bench.loads import LOADS, PAYERS, Load, Place, run_load
-from raftpay.ops.bench.result import FORMAT_VERSION, Result
-from raftpay.ops.picture.latency import Row, render_latencies
 from raftpay_cli.bench_tables import comparison_tables, result_tables
 from raftpay_cli.command import Duration, ShortGroup, pass_settings
 from raftpay_cli.exits import ExitCode

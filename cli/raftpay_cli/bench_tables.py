@@ -6,8 +6,8 @@ from typing import Final
 from rich.table import Table
 from rich.text import Text
 
-from raftpay.ops.bench.compare import Difference
-from raftpay.ops.bench.result import NodeUse, Result, Run
+from raftpay.drills.bench.compare import Difference
+from raftpay.drills.bench.result import NodeUse, Result, Run
 from raftpay_cli.output import table
 
 # The bench was busy for so much of the time that it may have measured itself.

@@ -1,4 +1,4 @@
-"""`raftpay demo`: shows the failover to a person, as tables and a picture. raftpay.ops.demo does the work."""
+"""`raftpay demo`: shows the failover to a person, as tables and a picture. raftpay.drills.demo does the work."""
 
 import contextlib
 import os
@@ -15,11 +15,11 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
-from raftpay.ops.demo.drill import PAYMENTS_MAX, PAYMENTS_MIN, Audience, DemoOptions, run_demo
-from raftpay.ops.demo.folder import CLUSTER_NAME, PICTURE_NAME, RESULT_NAME
-from raftpay.ops.demo.result import Result
-from raftpay.ops.picture.plot import Ink, columns_of, draw
-from raftpay.ops.picture.timeline import merged
+from raftpay.drills.demo.drill import PAYMENTS_MAX, PAYMENTS_MIN, Audience, DemoOptions, run_demo
+from raftpay.drills.demo.folder import CLUSTER_NAME, PICTURE_NAME, RESULT_NAME
+from raftpay.drills.demo.result import Result
+from raftpay.drills.picture.plot import Ink, columns_of, draw
+from raftpay.drills.picture.timeline import merged
 from raftpay.payments import money
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode

@@ -1,4 +1,4 @@
-"""`raftpay drill …`: disasters on purpose, measured. raftpay.ops.drills does the work."""
+"""`raftpay drill …`: disasters on purpose, measured. raftpay.drills does the work."""
 
 import getpass
 import os
@@ -14,24 +14,24 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay.config import ClusterConfig, load
+from raftpay.drills.faults import FaultsOptions, drill_faults
+from raftpay.drills.folder import PAGE_NAME
+from raftpay.drills.history import FOLDER_NAME, PastDrill, history
+from raftpay.drills.machines import NewMachines, live_machines
+from raftpay.drills.network import move_in
+from raftpay.drills.node import drill_node
+from raftpay.drills.page import amounts, lost_count, outage, phases, subject
+from raftpay.drills.payers import Payers
+from raftpay.drills.quorum import drill_quorum
+from raftpay.drills.report import Course, Report
+from raftpay.drills.restore import LiveNode, drill_restore, drill_restore_live
+from raftpay.drills.run import run_drill
+from raftpay.drills.site import drill_site
+from raftpay.drills.standards import seconds
+from raftpay.drills.standby import drill_new_switch, drill_promote, drill_switch
+from raftpay.drills.strikes import ISOLATED_KINDS, KINDS
 from raftpay.errors import ConfigError
-from raftpay.ops.drills.faults import FaultsOptions, drill_faults
-from raftpay.ops.drills.folder import PAGE_NAME
-from raftpay.ops.drills.history import FOLDER_NAME, PastDrill, history
-from raftpay.ops.drills.machines import NewMachines, live_machines
-from raftpay.ops.drills.network import move_in
-from raftpay.ops.drills.node import drill_node
-from raftpay.ops.drills.page import amounts, lost_count, outage, phases, subject
-from raftpay.ops.drills.payers import Payers
-from raftpay.ops.drills.quorum import drill_quorum
-from raftpay.ops.drills.report import Course, Report
-from raftpay.ops.drills.restore import LiveNode, drill_restore, drill_restore_live
-from raftpay.ops.drills.run import run_drill
-from raftpay.ops.drills.site import drill_site
-from raftpay.ops.drills.standards import seconds
-from raftpay.ops.drills.standby import drill_new_switch, drill_promote, drill_switch
-from raftpay.ops.drills.strikes import ISOLATED_KINDS, KINDS
-from raftpay.ops.local import LocalCluster
+from raftpay.local.cluster import LocalCluster
 from raftpay.ops.members import ClusterView, view_cluster
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups

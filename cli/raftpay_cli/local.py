@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from raftpay.ops.control import Action, Answer, Order, send
+from raftpay.local.control import Action, Answer, Order, send
 from raftpay_cli.command import Group, data_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, table, word

@@ -38,8 +38,8 @@ def run(settings: Settings, name: str, die_with_parent: tuple[int, int] | None) 
         signal.signal(number, signal.SIG_IGN)
     # numpy would start a thread on each core for matrices, of which a node has none.
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    from raftpay.local.parent import die_with_parent as tie_to_parent  # noqa: PLC0415
     from raftpay.node import run_node_process  # noqa: PLC0415
-    from raftpay.ops.parent import die_with_parent as tie_to_parent  # noqa: PLC0415
 
     if die_with_parent is not None:
         tie_to_parent(*die_with_parent)
@@ -113,7 +113,7 @@ def rebuild(settings: Settings, name: str, force: bool) -> int:
     """
     from rich.text import Text  # noqa: PLC0415
 
-    from raftpay.ops.control import SOCKET_NAME  # noqa: PLC0415
+    from raftpay.local.control import SOCKET_NAME  # noqa: PLC0415
     from raftpay.ops.rebuild import put_aside  # noqa: PLC0415
     from raftpay_cli.output import emit, say  # noqa: PLC0415
 

@@ -13,9 +13,9 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay.client import NodeStatus
+from raftpay.drills.history import FOLDER_NAME, PastDrill, history
 from raftpay.errors import ConfigError
 from raftpay.health import backup_problem
-from raftpay.ops.drills.history import FOLDER_NAME, PastDrill, history
 from raftpay.ops.members import ClusterView, SeenNode
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode

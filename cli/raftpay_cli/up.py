@@ -1,4 +1,4 @@
-"""`raftpay up` and `raftpay down`: a local cluster in the foreground or detached. raftpay.ops does the work."""
+"""`raftpay up` and `raftpay down`: a local cluster in the foreground or detached. raftpay.local does the work."""
 
 import asyncio
 import os
@@ -15,9 +15,9 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay.errors import LocalClusterError
-from raftpay.ops.control import Order, send
-from raftpay.ops.local import CONFIG_NAME, LocalCluster, create_owned
-from raftpay.ops.supervisor import Ending, Supervisor
+from raftpay.local.cluster import CONFIG_NAME, LocalCluster, create_owned
+from raftpay.local.control import Order, send
+from raftpay.local.supervisor import Ending, Supervisor
 from raftpay_cli.command import Command, data_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, table, word

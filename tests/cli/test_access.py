@@ -8,7 +8,7 @@ from pathlib import Path
 
 from click.testing import Result
 
-from raftpay.ops.bench.books import PREFIX
+from raftpay.drills.bench.books import PREFIX
 from raftpay_cli.exits import ExitCode
 from tests.cli.test_root import raftpay
 from tests.node.cluster import run_scenario

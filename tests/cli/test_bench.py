@@ -11,9 +11,9 @@ from xml.etree import ElementTree
 import pytest
 
 from raftpay import AccountsQuery, Client, OperatorAction
-from raftpay.ops.bench.books import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS
-from raftpay.ops.bench.record import WARM_UP_S
-from raftpay.ops.local import LocalCluster
+from raftpay.drills.bench.books import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS
+from raftpay.drills.bench.record import WARM_UP_S
+from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.cli.test_root import raftpay
 

@@ -11,7 +11,7 @@ from msgspec import structs
 
 from raftpay.client import Client, new_id
 from raftpay.ledger import BalanceRecord
-from raftpay.ops.local import LocalCluster
+from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 

@@ -18,7 +18,7 @@ import pytest
 
 from raftpay import Account, Client, TransferQuery, TransferRecord
 from raftpay.ledger import Command, CreateAccounts
-from raftpay.ops.local import LocalCluster
+from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import MEANINGS, ExitCode
 from tests.cli.test_root import all_commands
 from tests.conftest import QUICK
@@ -52,7 +52,7 @@ QUESTIONS = {
     ("node", "live"),
     ("sim",),
 }
-# These last; how they end is tried in test_up.py, test_demo.py and tests/ops/drills.
+# These last; how they end is tried in test_up.py, test_demo.py and tests/drills.
 DRILLS = {("drill", kind) for kind in ("faults", "node", "restore", "quorum", "switch", "promote", "site")}
 LASTING = {("node", "run"), ("demo",), *DRILLS}
 # A lost token would be lost for ever, so it is printed first; `access remove` needs TLS and is tried in test_access.py.

@@ -10,11 +10,11 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from raftpay.client import NodeStatus, PeerInfo
+from raftpay.drills.demo.books import Finding
+from raftpay.drills.folder import drill_folder, save
+from raftpay.drills.history import FOLDER_NAME, JSON_NAME
+from raftpay.drills.report import Course, conclude
 from raftpay.operations import EpochInfo, ShippingInfo
-from raftpay.ops.demo.books import Finding
-from raftpay.ops.drills.folder import drill_folder, save
-from raftpay.ops.drills.history import FOLDER_NAME, JSON_NAME
-from raftpay.ops.drills.report import Course, conclude
 from raftpay.ops.members import ClusterView, SeenNode
 from raftpay_cli.root import root
 from raftpay_cli.settings import Settings

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftpay.ops.local import NEW_NAME, LocalCluster
+from raftpay.local.cluster import NEW_NAME, LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.conftest import QUICK
 

@@ -31,7 +31,7 @@ from raftpay import (
     to_decimal,
     to_minor,
 )
-from raftpay.ops.local import LocalCluster
+from raftpay.local.cluster import LocalCluster
 from tests.client.peer import answer_with
 from tests.client.test_sync import background
 

@@ -19,9 +19,9 @@ from raftpay.config import load, render_local
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.types import Account, Transfer
 from raftpay.ledger.window import WindowSizes
+from raftpay.local.ports import free_pairs
 from raftpay.ops.check import check_books
 from raftpay.ops.found import found
-from raftpay.ops.ports import free_pairs
 from raftpay.ops.probe import probe
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.rebuilding import rebuilt

@@ -17,8 +17,8 @@ import raftpay.recovery.shipping as shipping_module
 import raftpay.recovery.store as store_module
 import raftpay.storage.directory as directory_module
 from raftpay.config import ClusterConfig
+from raftpay.local.parent import die_with_parent
 from raftpay.node.node import Node
-from raftpay.ops.parent import die_with_parent
 from raftpay_cli.root import run
 from tests.failpoints.cluster import SIZES
 from tests.failpoints.steps import Failpoints, WatchedDisk

@@ -18,9 +18,9 @@ from tempfile import TemporaryDirectory
 from raftpay.addresses import split_address
 from raftpay.client import Client
 from raftpay.config import load
+from raftpay.drills.bench.books import CURRENCY, account_id
+from raftpay.drills.bench.loads import LOADS, Payers, Place, run_load
 from raftpay.ledger import Account
-from raftpay.ops.bench.books import CURRENCY, account_id
-from raftpay.ops.bench.loads import LOADS, Payers, Place, run_load
 from raftpay.ops.found import found
 from tests.deployed import DEADLINE_S, HOSTS, deployed
 from tests.hosts import Hosts, are_permitted, can_be_far, command_inside

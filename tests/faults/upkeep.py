@@ -14,11 +14,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 from raftpay.config import load
-from raftpay.ops.drills.judge import judge
-from raftpay.ops.drills.payers import Payers
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.picture.timeline import Span, gap_around
-from raftpay.ops.ports import free_ports
+from raftpay.drills.judge import judge
+from raftpay.drills.payers import Payers
+from raftpay.drills.picture.timeline import Span, gap_around
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import free_ports
 
 # The load that passes between two steps, and after the last.
 ACKNOWLEDGED_BETWEEN = 500

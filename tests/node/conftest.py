@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftpay.config import ClusterConfig, parse
-from raftpay.ops.ports import free_ports
+from raftpay.local.ports import free_ports
 from tests.node.cluster import Cluster, cluster_text
 
 

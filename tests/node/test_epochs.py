@@ -12,7 +12,7 @@ import pytest
 from raftpay.config import parse
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.ledger.window import WindowSizes
-from raftpay.ops.ports import free_ports
+from raftpay.local.ports import free_ports
 from raftpay.recovery import inheriting
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.heirs import Succession

@@ -12,7 +12,7 @@ from raftpay.client import AsyncClient
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import MembershipError
 from raftpay.ledger import Account, CreateTransferResult, Transfer
-from raftpay.ops.ports import free_ports
+from raftpay.local.ports import free_ports
 from tests.node.cluster import Cluster, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]

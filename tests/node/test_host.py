@@ -16,8 +16,8 @@ from click.testing import CliRunner
 
 from raftpay.addresses import split_address
 from raftpay.config import ClusterConfig, load
+from raftpay.local.ports import free_ports
 from raftpay.ops.new_cluster import make_cluster
-from raftpay.ops.ports import free_ports
 from raftpay.ops.probe import silence_of, wait_for
 from raftpay_cli.root import root
 from tests.node.cluster import cluster_text

@@ -10,8 +10,8 @@ import pytest
 from raftpay.client import AsyncClient, Rejected
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.ledger import Account, Transfer
+from raftpay.local.ports import free_ports
 from raftpay.node import Node
-from raftpay.ops.ports import free_ports
 from tests.node.cluster import Cluster, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]

@@ -10,9 +10,9 @@ from raftpay.client import AsyncClient
 from raftpay.config import ClusterConfig, load
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, CreateTransferResult, Transfer
+from raftpay.local.ports import free_ports
 from raftpay.ops import certificates
 from raftpay.ops.new_cluster import make_cluster
-from raftpay.ops.ports import free_ports
 from raftpay.wire.tls import NodeTls
 from tests.node.cluster import Cluster, run_scenario, until
 

@@ -10,9 +10,9 @@ from click.testing import CliRunner, Result
 from raftpay.archive.sql import ask
 from raftpay.errors import ConfigError
 from raftpay.ledger.window import WindowSizes
+from raftpay.local.ports import free_ports
 from raftpay.ops.archives import KnownHistory, data_directory, known_history
 from raftpay.ops.members import ClusterView, SeenNode
-from raftpay.ops.ports import free_ports
 from raftpay.replica.replay import replay
 from raftpay.storage.directory import DataDirectory, read_identity
 from raftpay.storage.journal import Journal

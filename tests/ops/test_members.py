@@ -14,9 +14,9 @@ from click.testing import CliRunner
 from raftpay.config import load
 from raftpay.errors import ConfigError
 from raftpay.ledger import AccountRecord, BalanceRecord, Page
+from raftpay.local.ports import free_ports
 from raftpay.node import Node
 from raftpay.ops.members import reachable_addresses, view_cluster
-from raftpay.ops.ports import free_ports
 from raftpay.ops.rebuild import put_aside
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root

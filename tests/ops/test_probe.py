@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from raftpay.config import parse
-from raftpay.ops.ports import free_ports
+from raftpay.local.ports import free_ports
 from raftpay.ops.probe import unreadiness_of, wait_for
 from tests.node.cluster import STEADY, Cluster, cluster_text, run_scenario
 

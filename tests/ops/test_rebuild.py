@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 from raftpay.config import load
 from raftpay.errors import DataDirectoryError, LocalClusterError
-from raftpay.ops.control import SOCKET_NAME
-from raftpay.ops.ports import free_ports
+from raftpay.local.control import SOCKET_NAME
+from raftpay.local.ports import free_ports
 from raftpay.ops.rebuild import put_aside
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.root import root

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from raftpay.client import Client
-from raftpay.ops.local import LocalCluster
+from raftpay.local.cluster import LocalCluster
 from raftpay.payments import Acknowledgement, Noun, PayOptions, PayRun, Summary, check_file, pay_file
 from raftpay.payments.register import CURRENCY
 from raftpay.payments.sample import Sample, SampleOptions, write_sample

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftpay.errors import StorageError
-from raftpay.ops.ports import LOOPBACK, free_ports
+from raftpay.local.ports import LOOPBACK, free_ports
 from raftpay.recovery.store import open_store
 from tests.scripted_s3 import ENVIRONMENT
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from raftpay.config import ClusterConfig, load, parse, render_local
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError, Rejected, StorageError
 from raftpay.ledger import Ledger
-from raftpay.ops.ports import free_pairs
+from raftpay.local.ports import free_pairs
 from raftpay.raft.members import FOUNDING_INDEX
 from raftpay.recovery import objects
 from raftpay.recovery.backups import Backups, Block, History, Recipe, SavedState, SnapshotObject, open_to_write

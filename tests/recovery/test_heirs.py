@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from raftpay.config import render_local
 from raftpay.errors import CorruptionError, Rejected, StorageError
-from raftpay.ops.ports import free_pairs
+from raftpay.local.ports import free_pairs
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.expiring import expire
 from raftpay.recovery.heirs import Succession

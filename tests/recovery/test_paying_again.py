@@ -7,7 +7,7 @@ import pytest
 from raftpay.client import Client
 from raftpay.errors import BooksRestored
 from raftpay.ledger import Transfer
-from raftpay.ops.local import LocalCluster
+from raftpay.local.cluster import LocalCluster
 from raftpay.payments import PayOptions, pay_file
 from tests.conftest import QUICK
 from tests.payments.test_pay_cluster import PAYMENTS, assert_paid_once, posted, sample

@@ -7,11 +7,11 @@ import pytest
 
 from raftpay.client import Client
 from raftpay.config import render_local
+from raftpay.drills.payers import Payers
 from raftpay.errors import ClientError
 from raftpay.ledger import Transfer, TransferRecord
-from raftpay.ops.drills.payers import Payers
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.ports import free_pairs
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import free_pairs
 from tests.conftest import QUICK
 from tests.recovery.test_whole_way import raftpay
 

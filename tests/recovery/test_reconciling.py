@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from raftpay.client import Client
 from raftpay.config import load, render_local
+from raftpay.drills.payers import BATCH, TASKS, Payers
 from raftpay.errors import ConfigError
 from raftpay.ledger import (
     Account,
@@ -25,9 +26,8 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.ledger.window import WindowSizes
-from raftpay.ops.drills.payers import BATCH, TASKS, Payers
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.ports import free_pairs
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import free_pairs
 from raftpay.payments.forms import AccountForm
 from raftpay.payments.ids import next_id
 from raftpay.payments.lines import Sheet

@@ -11,12 +11,12 @@ from click.testing import CliRunner, Result
 
 from raftpay.client import Client
 from raftpay.config import parse, render_local
+from raftpay.drills.payers import Payers
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.ledger import CreateTransferResult, Transfer
 from raftpay.ledger.window import WindowSizes
-from raftpay.ops.drills.payers import Payers
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.ports import free_pairs
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import free_pairs
 from raftpay.raft.entries import NO_OP
 from raftpay.recovery.backups import open_backups
 from raftpay.recovery.heirs import Succession

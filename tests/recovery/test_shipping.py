@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from raftpay.client import Client
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.ports import LOOPBACK
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import LOOPBACK
 from tests.conftest import QUICK
 
 ASKED_TIMEOUT_S = 60

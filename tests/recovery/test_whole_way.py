@@ -9,12 +9,12 @@ from click.testing import CliRunner
 
 from raftpay.client import Client
 from raftpay.config import render_local
+from raftpay.drills.payers import Payers
 from raftpay.errors import ClientError
 from raftpay.ledger import CreateTransferResult, Transfer
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import free_pairs
 from raftpay.ops.check import check_books
-from raftpay.ops.drills.payers import Payers
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.ports import free_pairs
 from raftpay.recovery.keys import make_key_files
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root

@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftpay.config import render_local
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.ports import free_pairs
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import free_pairs
 
 HERE: Final = Path(__file__).resolve().parent
 DEADLINE_S: Final = 120

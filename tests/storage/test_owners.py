@@ -7,8 +7,8 @@ import pytest
 
 from raftpay.config import load
 from raftpay.errors import StorageError
-from raftpay.ops.local import LocalCluster
-from raftpay.ops.ports import free_ports
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import free_ports
 from raftpay.ops.rebuild import put_aside
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage.directory import DataDirectory

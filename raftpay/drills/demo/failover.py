@@ -1,0 +1,133 @@
+"""Kills the leader when part of the payments is acknowledged, restarts it later, and notes when each event happened.
+
+It runs in its own thread while payments continue, and polls single nodes for their status to see the election and the
+catching up, so these two moments are a few milliseconds late. All times are from the monotonic clock. Called by the
+drill.
+"""
+
+import threading
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from raftpay.client import NodeStatus
+from raftpay.errors import LocalClusterError
+from raftpay.local.cluster import LocalCluster
+
+ELECTION_TIMEOUT_S: Final = 30.0
+CATCH_UP_TIMEOUT_S: Final = 60.0
+_PROBE_TIMEOUT_S: Final = 0.25
+_ELECTION_POLL_S: Final = 0.005
+
+
+@dataclass(slots=True)
+class Moments:
+    """What happened to whom, and when.
+
+    killed, term_before: the leader that was killed, and its term. elected, term: its successor.
+    """
+
+    killed: str = ""
+    term_before: int = 0
+    killed_at: float = 0.0
+    elected: str = ""
+    term: int = 0
+    elected_at: float = 0.0
+    started_at: float = 0.0
+    caught_up_at: float = 0.0
+
+
+class Failover:
+    """kill_at, start_at: after how many acknowledged payments the leader is killed and restarted."""
+
+    def __init__(self, cluster: LocalCluster, *, kill_at: int, start_at: int) -> None:
+        self._cluster = cluster
+        self._kill_at = kill_at
+        self._start_at = start_at
+        self._is_time_to_kill = threading.Event()
+        self._is_time_to_start = threading.Event()
+        self._is_election_over = threading.Event()
+        self._is_abandoned = threading.Event()
+
+    def acknowledged(self, total: int) -> None:
+        """Report how many payments are acknowledged so far. From `start_at` on, wait here until the election is over.
+
+        Otherwise a busy machine could pay a small file to its end before the kill, which would prove nothing.
+        """
+        if total >= self._kill_at:
+            self._is_time_to_kill.set()
+        if total >= self._start_at:
+            self._is_time_to_start.set()
+            self._is_election_over.wait()
+
+    def abandon(self) -> None:
+        """Make `run` raise soon, because the payments have ended early."""
+        self._is_abandoned.set()
+        self._is_time_to_kill.set()
+        self._is_time_to_start.set()
+
+    def run(self) -> Moments:
+        """Wait for the moments, act, and return what happened once the killed node has caught up.
+
+        Raises LocalClusterError if no leader is elected, the node does not come back, or `abandon` was called.
+        """
+        try:
+            self._wait(self._is_time_to_kill)
+            moments = self._kill()
+            self._await_election(moments)
+        finally:
+            self._is_election_over.set()
+        self._wait(self._is_time_to_start)
+        moments.started_at = time.monotonic()
+        self._cluster.start_node(moments.killed)
+        self._await_catching_up(moments)
+        return moments
+
+    def _kill(self) -> Moments:
+        def kill() -> Moments | None:
+            self._check_abandoned()
+            leader = self._cluster.leader()
+            status = None if leader is None else self._cluster.probe(leader, timeout_s=_PROBE_TIMEOUT_S)
+            if status is None or status.role != "leader":
+                return None
+            moments = Moments(killed=status.name, term_before=status.term, killed_at=time.monotonic())
+            self._cluster.kill(status.name)
+            return moments
+
+        return self._cluster.wait(kill, ELECTION_TIMEOUT_S, "no node leads", pause_s=_ELECTION_POLL_S)
+
+    def _await_election(self, moments: Moments) -> None:
+        def elected() -> NodeStatus | None:
+            leading = (status for status in self._survivors(moments) if status.role == "leader")
+            return next((status for status in leading if status.term > moments.term_before), None)
+
+        complaint = f"no leader was elected after {moments.killed}"
+        status = self._cluster.wait(elected, ELECTION_TIMEOUT_S, complaint, pause_s=_ELECTION_POLL_S)
+        moments.elected, moments.term, moments.elected_at = status.name, status.term, time.monotonic()
+
+    def _await_catching_up(self, moments: Moments) -> None:
+        """Wait until the node has applied everything that was committed a moment before, like any healthy node."""
+
+        def has_caught_up() -> bool | None:
+            committed = max((status.commit_index for status in self._survivors(moments)), default=None)
+            back = self._cluster.probe(moments.killed, timeout_s=_PROBE_TIMEOUT_S)
+            return (committed is not None and back is not None and back.applied_index >= committed) or None
+
+        self._cluster.wait(has_caught_up, CATCH_UP_TIMEOUT_S, f"{moments.killed} has not caught up")
+        moments.caught_up_at = time.monotonic()
+
+    def _survivors(self, moments: Moments) -> Iterator[NodeStatus]:
+        """The status of each node but the killed one, asked one after the other."""
+        self._check_abandoned()
+        for name in self._cluster.names:
+            if name != moments.killed and (status := self._cluster.probe(name, timeout_s=_PROBE_TIMEOUT_S)) is not None:
+                yield status
+
+    def _wait(self, moment: threading.Event) -> None:
+        moment.wait()
+        self._check_abandoned()
+
+    def _check_abandoned(self) -> None:
+        if self._is_abandoned.is_set():
+            raise LocalClusterError("the payments ended early, so the failover was not completed")

@@ -1,0 +1,219 @@
+"""The report of a drill: what an auditor asks, measured.
+
+`conclude` makes it of what was observed. Field names are part of the file's format: add new ones, never change any.
+"""
+
+import datetime
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import Struct
+
+import raftpay
+from raftpay.drills.demo.books import Finding
+from raftpay.drills.payers import Payers
+from raftpay.drills.picture.timeline import (
+    Ack,
+    Band,
+    Mark,
+    MarkKind,
+    Series,
+    Span,
+    bucket_for,
+    gap_around,
+    longest_gap,
+    throughput,
+)
+
+FORMAT_VERSION: Final = 1
+_BUCKETS_MAX: Final = 200
+
+
+class Recovery(Struct, frozen=True, kw_only=True):
+    """Seconds from the disaster until … None: not part of this drill.
+
+    detected_s: a program that watches the cluster noticed. decided_s: the recovery was begun.
+    restored_s: the cluster answered again. first_payment_s: the next payment was acknowledged.
+    redundant_s: as many copies of the books as before.
+    """
+
+    detected_s: float | None = None
+    decided_s: float | None = None
+    restored_s: float | None = None
+    first_payment_s: float | None = None
+    redundant_s: float | None = None
+
+
+class Payments(Struct, frozen=True):
+    """How many, and their sums by currency in minor units."""
+
+    count: int
+    sums: dict[str, int]
+
+
+class LedgerSize(Struct, frozen=True):
+    accounts: int
+    transfers: int
+
+
+class Strike(Struct, frozen=True):
+    """One fault. node: whom it hit. lasted: from the strike until everything was mended. silence_s: the longest time
+    without an acknowledgement around it.
+    """
+
+    kind: str
+    node: str
+    lasted: Span
+    silence_s: float
+
+
+class Report(Struct, frozen=True, kw_only=True):
+    """Everything. Times in seconds count from the first acknowledgement, or from the disaster if that came
+    first, but for those in `recovery`.
+
+    drill: its name on the command line. scope: on what it ran. is_live: whether that was a cluster in use.
+    began_at: ISO 8601. release: of raftpay.
+    outage_s: how long nobody could pay: the longest time without an acknowledgement, around the disaster if there was
+        one.
+    at_risk: payments that the disaster caught unanswered, or not yet safe. lost: payments that had been acknowledged
+        and were not in the books afterwards. lost_age_s: how long before the disaster the oldest of them was
+        acknowledged; 0 if none was lost.
+    target: the URL of the backup, "" if the drill used none. operator, host: who ran it, and on which machine.
+    ledger: at the disaster, or at the end where there are many; None if the drill did not get so far.
+    """
+
+    drill: str
+    scope: str
+    is_live: bool
+    cluster_id: str
+    nodes: int
+    began_at: str
+    seconds: float
+    is_good: bool
+    findings: list[Finding]
+    recovery: Recovery | None = None
+    strikes: list[Strike] = []
+    acknowledged: int
+    at_risk: Payments
+    lost: Payments
+    lost_age_s: float = 0.0
+    outage_s: float
+    marks: list[Mark]
+    bands: list[Band]
+    payments: Series
+    target: str = ""
+    operator: str = ""
+    host: str = ""
+    ledger: LedgerSize | None = None
+    release: str = raftpay.__version__
+    format_version: int = FORMAT_VERSION
+
+
+@dataclass(slots=True)
+class Course:
+    """What a drill observes on its way. All moments are by the monotonic clock.
+
+    step: how many payments clients make between two events.
+    moments: by the names of the fields of `Recovery`, without `_s`. struck_at: the disaster; None where there are many.
+    """
+
+    drill: str
+    scope: str
+    cluster_id: str = ""
+    nodes: int = 3
+    is_live: bool = False
+    step: int = 500
+    began: datetime.datetime = field(default_factory=lambda: datetime.datetime.now(tz=datetime.UTC))
+    struck_at: float | None = None
+    disaster: str = ""
+    moments: dict[str, float] = field(default_factory=dict)
+    strikes: list[Strike] = field(default_factory=list)
+    acks: list[Ack] = field(default_factory=list)
+    findings: list[Finding] = field(default_factory=list)
+    at_risk: Payments = field(default_factory=lambda: Payments(0, {}))
+    lost: Payments = field(default_factory=lambda: Payments(0, {}))
+    lost_age_s: float = 0.0
+    target: str = ""
+    operator: str = ""
+    host: str = ""
+    ledger: LedgerSize | None = None
+
+
+# The names below the picture, and the moments that end them.
+_PHASES: Final = {
+    "detected": "detected",
+    "decided": "decided",
+    "restored": "restored",
+    "first_payment": "paying",
+    "redundant": "redundant",
+}
+
+
+def conclude(course: Course) -> Report:
+    """Compute the figures."""
+    acks = sorted(course.acks, key=lambda ack: ack.at_s)
+    starts = [ack.at_s for ack in acks[:1]] + ([] if course.struck_at is None else [course.struck_at])
+    zero = min(starts, default=0.0)
+    acks = [Ack(ack.at_s - zero, ack.payments, ack.latency_s) for ack in acks]
+    recovery, marks, bands = None, list[Mark](), list[Band]()
+    if (struck_at := course.struck_at) is not None:
+        since = {name: at - struck_at for name, at in course.moments.items()}
+        recovery = Recovery(**{f"{name}_s": since.get(name) for name in _PHASES})
+        struck_s = struck_at - zero
+        marks.append(Mark(MarkKind.KILLED, struck_s, course.disaster))
+        if (paid_s := recovery.first_payment_s) is not None:
+            marks.append(Mark(MarkKind.CAUGHT_UP, struck_s + paid_s, "first payment"))
+        bands = [
+            Band(_PHASES[phase], [Span(struck_s, struck_s + after_s)])
+            for phase, after_s in sorted(since.items(), key=lambda one: one[1])
+        ]
+    strikes = [
+        Strike(one.kind, one.node, Span(one.lasted.start_s - zero, one.lasted.end_s - zero), one.silence_s)
+        for one in course.strikes
+    ]
+    bands += [
+        Band(kind, [one.lasted for one in strikes if one.kind == kind])
+        for kind in dict.fromkeys(one.kind for one in strikes)
+    ]
+    end_s = max([0.0, *(span.end_s for band in bands for span in band.spans), *(ack.at_s for ack in acks[-1:])])
+    return Report(
+        drill=course.drill,
+        scope=course.scope,
+        is_live=course.is_live,
+        cluster_id=course.cluster_id,
+        nodes=course.nodes,
+        began_at=course.began.isoformat(timespec="seconds"),
+        seconds=(datetime.datetime.now(tz=datetime.UTC) - course.began).total_seconds(),
+        is_good=all(finding.is_good for finding in course.findings),
+        findings=course.findings,
+        recovery=recovery,
+        strikes=strikes,
+        acknowledged=sum(ack.payments for ack in acks),
+        at_risk=course.at_risk,
+        lost=course.lost,
+        lost_age_s=course.lost_age_s,
+        outage_s=_outage_s(acks, marks),
+        marks=marks,
+        bands=bands,
+        payments=throughput(acks, bucket_s=bucket_for(end_s, buckets_max=_BUCKETS_MAX), end_s=end_s),
+        target=course.target,
+        operator=course.operator,
+        host=course.host,
+        ledger=course.ledger,
+    )
+
+
+def _outage_s(acks: Sequence[Ack], marks: Sequence[Mark]) -> float:
+    """marks: the disaster and the first payment after it, if there was one disaster."""
+    if len(marks) == 2 and all(ack.at_s > marks[0].at_s for ack in acks[:1]):
+        # Nobody paid in this cluster before.
+        return marks[1].at_s - marks[0].at_s
+    gap = gap_around(acks, Span(marks[0].at_s, marks[1].at_s)) if len(marks) == 2 else longest_gap(acks)
+    return 0.0 if gap is None else gap.length_s
+
+
+def payments(payers: Payers, numbers: Iterable[int]) -> Payments:
+    """Those of the payers with these numbers, added up."""
+    amounts = [payers.transfer(number).amount or 0 for number in numbers]
+    return Payments(len(amounts), {payers.currency: sum(amounts)} if amounts else {})

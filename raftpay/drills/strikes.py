@@ -1,0 +1,154 @@
+"""The faults of `raftpay drill faults`: how each strikes a local cluster, and how it is mended.
+
+Which node is hit, and how, comes from a seed; what the machine makes of it does not.
+"""
+
+import contextlib
+import os
+import random
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from raftpay.drills.machines import wait_whole
+from raftpay.drills.network import Cuts
+from raftpay.drills.payers import Payers
+from raftpay.local.cluster import LocalCluster, NodeState
+
+KINDS: Final = {
+    "kill": "a node is killed (SIGKILL) and started again",
+    "pause": "a node hangs (SIGSTOP) and continues",
+    "blackout": "all nodes are killed at once and started again",
+    "wipe": "a node is killed and loses its disk; it rebuilds itself from the others",
+    "clock": "a node's clock jumps by up to 400 days, and back",
+    "cut": "a node's network fails: wholly, in one direction, or for short moments",
+    "full": "a node's disk is full to the last byte",
+}
+# Those that take a network or disks of one's own.
+ISOLATED_KINDS: Final = ("cut", "full")
+CLOCKS_VARIABLE: Final = "RAFTPAY_DRILL_CLOCKS"
+# Long enough to be felt.
+_LASTS_S: Final = (0.2, 2.5)
+# What makes a node want room: some megabytes of journal. Where it is the leader it will not come so far.
+_PAID_WHILE_FULL: Final = 30_000
+_FULL_LASTS_MAX_S: Final = 6.0
+_REBUILD_TIMEOUT_S: Final = 150.0
+
+
+class Strikes:
+    """Breaks things and mends them. clocks: the folder from which the nodes learn how wrong their clocks are."""
+
+    def __init__(
+        self, cluster: LocalCluster, payers: Payers, dice: random.Random, *, hosts: dict[str, str], clocks: Path
+    ) -> None:
+        self._cluster, self._payers, self._dice = cluster, payers, dice
+        self._cuts, self._clocks = Cuts(hosts), clocks
+
+    def strike(self, kind: str) -> str:
+        """Strike, let it last for a while, and mend it. Returns whom it hit. Half of the time that is the leader."""
+        leader = self._cluster.leader()
+        victim = leader if leader is not None and self._dice.random() < 0.5 else self._dice.choice(self._cluster.names)
+        act = {
+            "kill": self._kill,
+            "pause": self._pause,
+            "blackout": self._blackout,
+            "wipe": self._wipe,
+            "clock": self._shift_clock,
+            "cut": self._cut,
+            "full": self._fill,
+        }[kind]
+        act(victim)
+        return "all nodes" if kind == "blackout" else f"{victim}, the leader" if victim == leader else victim
+
+    def _last(self) -> None:
+        time.sleep(self._dice.uniform(*_LASTS_S))
+
+    def _start(self, victim: str) -> None:
+        self._cluster.start_node(victim)
+        self._cluster.wait_answer(victim)
+
+    def _kill(self, victim: str) -> None:
+        self._cluster.kill(victim)
+        self._last()
+        self._start(victim)
+
+    def _pause(self, victim: str) -> None:
+        self._cluster.pause(victim)
+        self._last()
+        self._cluster.resume(victim)
+
+    def _blackout(self, _victim: str) -> None:
+        names = self._cluster.names
+        for name in self._dice.sample(names, len(names)):
+            self._cluster.kill(name)
+        self._last()
+        for name in self._dice.sample(names, len(names)):
+            self._cluster.start_node(name)
+        self._cluster.wait_ready()
+
+    def _wipe(self, victim: str) -> None:
+        """Until the empty disk has everything and counts again, the others must be well: one more would be a
+        majority.
+        """
+        self._cluster.kill(victim)
+        shutil.rmtree(self._cluster.config.node(victim).data)
+        self._last()
+        self._start(victim)
+        wait_whole(self._cluster.address(victim), victim, timeout_s=_REBUILD_TIMEOUT_S)
+
+    def _shift_clock(self, victim: str) -> None:
+        """One is wrong at a time: a majority of wrong clocks would be believed."""
+        size_s = self._dice.choice([0.01, 1.0, 3600.0, 86_400.0 * 400])
+        self._set_clock(victim, self._dice.uniform(-size_s, size_s))
+        self._last()
+        self._set_clock(victim, 0.0)
+
+    def _set_clock(self, victim: str, ahead_s: float) -> None:
+        path = self._clocks / victim
+        path.with_suffix(".new").write_text(str(int(ahead_s * 1e9)))
+        path.with_suffix(".new").replace(path)
+
+    def _cut(self, victim: str) -> None:
+        how = self._dice.choice([self._cuts.isolate, self._cut_one_way, self._lose_some])
+        how(victim)
+        self._last()
+        self._cuts.heal()
+
+    def _cut_one_way(self, victim: str) -> None:
+        """To or from some of the others, or all."""
+        others = [name for name in self._cluster.names if name != victim]
+        is_outward = self._dice.random() < 0.5
+        for other in self._dice.sample(others, self._dice.randint(1, len(others))):
+            self._cuts.cut(*((victim, other) if is_outward else (other, victim)))
+
+    def _lose_some(self, victim: str) -> None:
+        """Packets of short moments are lost, again and again."""
+        for _ in range(self._dice.randint(5, 15)):
+            self._cut_one_way(victim)
+            time.sleep(self._dice.uniform(0.002, 0.05))
+            self._cuts.heal()
+            time.sleep(self._dice.uniform(0.01, 0.1))
+
+    def _fill(self, victim: str) -> None:
+        filler = self._cluster.config.node(victim).data.parent / "filler"
+        with _filled(filler):
+            self._payers.wait_for_more(_PAID_WHILE_FULL, at_most_s=_FULL_LASTS_MAX_S)
+        # A node that met an error which leaves its disk in doubt has stopped itself, as it should.
+        if self._cluster.state(victim) is NodeState.DIED:
+            self._start(victim)
+
+
+@contextlib.contextmanager
+def _filled(filler: Path) -> Iterator[None]:
+    """Leave no byte on the disk of this file, though the node gives up its own reserve when it must."""
+    with filler.open("ab", buffering=0) as file:
+        for size_bytes in (1 << 16, 1):
+            with contextlib.suppress(OSError):
+                while True:
+                    file.write(bytes(size_bytes))
+    try:
+        yield
+    finally:
+        os.unlink(filler)

@@ -1,0 +1,76 @@
+"""Free TCP ports on loopback for the nodes of a local cluster.
+
+A node keeps its port over restarts, so the port must still be free after the node was down for a while. That excludes
+ports that the kernel assigns by itself (bind to 0, or the local end of an outgoing connection): while the node is down,
+any connection may take its port, and a peer that keeps dialling such a port ends up connected to itself. So ports are
+taken from below that range, and tested by binding.
+"""
+
+import os
+import random
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from raftpay.errors import ConfigError
+from raftpay.wire.sockets import try_hold
+
+_EPHEMERAL_RANGE: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
+_LOWEST: Final = 10_000
+_ROOM_MIN: Final = 2_000
+_TRIES: Final = 2_000
+_SHARES: Final = 16
+LOOPBACK: Final = "127.0.0.1"
+
+
+def free_ports(count: int) -> list[int]:
+    """`count` different ports on loopback that are free now, ascending."""
+    below = _ephemeral_low()
+    # If the kernel assigns nearly all ports by itself, there is no better choice than its own.
+    candidates = iter([0] * _TRIES)
+    if below - _LOWEST >= _ROOM_MIN:
+        # A port is not held until its node starts, so processes that look at the same moment look at different ones.
+        own_share = range(_LOWEST + os.getpid() % _SHARES, below, _SHARES)
+        candidates = iter(random.SystemRandom().sample(own_share, len(own_share)))
+    with ExitStack() as held:
+        # All are held until the last is found, so that none is returned twice.
+        found: list[int] = []
+        for candidate in candidates:
+            bound = try_hold(LOOPBACK, candidate)
+            if bound is not None:
+                held.enter_context(bound)
+                found.append(bound.getsockname()[1])
+            if len(found) == count:
+                return sorted(found)
+    raise ConfigError(f"found only {len(found)} free ports of {count} on {LOOPBACK}")
+
+
+def fixed_ports(base_port: int, nodes: int) -> list[tuple[int, int]]:
+    """(peer port, client port) of each node: base+1 … for peers and base+101 … for clients. Raises ConfigError."""
+    highest = base_port + 100 + nodes
+    if base_port < 1 or highest > 65535:
+        raise ConfigError(
+            f"base port {base_port}: expected 1 to {65535 - 100 - nodes}, since ports up to +{100 + nodes} are used"
+        )
+    pairs = [(base_port + number, base_port + 100 + number) for number in range(1, nodes + 1)]
+    with ExitStack() as held:
+        for port in (port for pair in pairs for port in pair):
+            bound = try_hold(LOOPBACK, port)
+            if bound is None:
+                raise ConfigError(f"port {port} on {LOOPBACK} is in use or not allowed: choose another base port")
+            held.enter_context(bound)
+    return pairs
+
+
+def free_pairs(nodes: int) -> list[tuple[int, int]]:
+    """(peer port, client port) for each node, all free."""
+    ports = free_ports(2 * nodes)
+    return list(zip(ports[:nodes], ports[nodes:], strict=True))
+
+
+def _ephemeral_low() -> int:
+    try:
+        return int(_EPHEMERAL_RANGE.read_text().split()[0])
+    except (OSError, ValueError, IndexError):
+        # The range that IANA reserves for this, if the kernel does not say.
+        return 49_152

@@ -1,0 +1,63 @@
+"""The realistic loads: a ledger gives the results that they expect, and they contain what they claim."""
+
+import itertools
+import uuid
+from collections import Counter
+
+import pytest
+
+from raftpay import Account, CreateTransferResult, TransferFlag
+from raftpay.drills.bench.books import CURRENCY, SHAPE_ACCOUNTS, account_id
+from raftpay.drills.bench.shapes import CARDS, MARKETPLACE, MIXED, Batch, Orders, Shape, batches, random_uuids
+from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Ledger
+
+SECOND = 10**9
+
+
+@pytest.fixture(scope="module")
+def orders() -> Orders:
+    return Orders(2)
+
+
+def send(ledger: Ledger, batch: Batch) -> bytes:
+    return bytes(ledger.apply(Command(ledger.time + SECOND, [CreateTransfers(batch.transfers)]))[0].results)
+
+
+@pytest.mark.parametrize("size", [2, 50, 500])
+@pytest.mark.parametrize("shape", [CARDS, MARKETPLACE, MIXED], ids=["cards", "marketplace", "mixed"])
+def test_a_ledger_gives_the_expected_results_and_keeps_no_hold(shape: Shape, size: int, orders: Orders) -> None:
+    ledger = Ledger()
+    ledger.apply(Command(1, [CreateAccounts([*(Account(account_id(n), CURRENCY) for n in (0, 1)), *SHAPE_ACCOUNTS])]))
+    made = list(itertools.islice(batches(shape, size, orders), 3))
+
+    for batch in (*made, made[-1].closing()):
+        assert send(ledger, batch) == batch.expected
+        assert batch.wrong(send(ledger, batch)) == []
+
+    assert [len(batch.transfers) for batch in made[1:]] == [size, size]
+    assert [line.debits_pending for line in ledger.trial_balance()] == [0]
+
+
+def test_the_mixed_load_has_every_kind(orders: Orders) -> None:
+    _, batch = itertools.islice(batches(MIXED, 500, orders), 2)
+
+    assert {TransferFlag(transfer.flags).name for transfer in batch.transfers} == {
+        *(None, "LINKED", "PENDING", "POST_PENDING", "VOID_PENDING", "BALANCING_DEBIT", "REVERSAL")
+    }
+    results = Counter(CreateTransferResult(number).wire_name for number in batch.expected)
+    assert results == {"created": 465, "exceeds_credits": 15, "linked_event_failed": 10, "exists": 10}
+
+
+def test_a_repeat_that_pays_again_is_wrong(orders: Orders) -> None:
+    _, batch = itertools.islice(batches(MIXED, 50, orders), 2)
+
+    paid_twice = batch.expected.replace(bytes([CreateTransferResult.EXISTS]), b"\0")
+
+    assert batch.wrong(paid_twice) == [(CreateTransferResult.CREATED, CreateTransferResult.EXISTS)]
+
+
+def test_ids_are_random_uuids() -> None:
+    ids = random_uuids(101)
+
+    assert len(set(ids)) == 101
+    assert [(str(uuid.UUID(id_)), uuid.UUID(id_).version) for id_ in ids] == [(id_, 4) for id_ in ids]
