@@ -50,9 +50,11 @@ def value(options: PayOptions, summary: Summary, *, is_check: bool = False) -> d
         },
         "first_rejections": [rejection._asdict() for rejection in summary.first_rejections],
         "report": str(summary.report) if summary.report else None,
+        "understood": summary.understood,
     }
     if not is_check:
         fields |= {
+            "answer": str(summary.answer) if summary.answer else None,
             "exists": summary.exists,
             "run": options.run_name if options.noun is Noun.PAYMENTS else None,
             "begun_at": summary.begun_at,
@@ -71,6 +73,8 @@ def tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str
     """The summary of a run, for people."""
     is_payments = options.noun is Noun.PAYMENTS
     done = "opened" if not is_payments else "paid or reserved" if summary.has_pending else "paid"
+    if summary.answer:
+        yield Text(f"The answer is in {summary.answer}")
     if summary.ending == "done_before":
         yield (
             f"All of this file was {done} by {moment(summary.done_at)}, as {summary.file}, and nothing was {done} now. "

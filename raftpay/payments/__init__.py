@@ -1,7 +1,7 @@
 """Brings files of payments and accounts into the ledger, each line once, by worker processes of which any may be
 killed.
 
-Bytes become records (records.py), records events (forms.py), events batches (lines.py), all stored before the first one
+A format (formats/) turns bytes into events (forms.py). They are put in batches (lines.py) and stored before the first
 is sent (kept.py). The ledger's own register says what the file means (register.py, choice.py, earlier.py, opening.py),
 unless a release without a register began it (derived.py, adopting.py).
 A crew of processes (crew.py, worker.py, teller.py) brings the batches into the ledger; run.py counts what became of

@@ -106,7 +106,7 @@ _WHY: Final = {
 
 
 class LineError(Exception):
-    """A line that cannot become an event. Caught in lines.py; it never leaves this package."""
+    """A line that cannot become an event. Caught by its format; it never leaves this package."""
 
     def __init__(self, result: str, iso_reason: str | None, reason: str) -> None:
         super().__init__(reason)
@@ -141,6 +141,10 @@ class Form(Protocol):
 
     def event(self, fields: Mapping[str, str], line: int) -> Transfer | Account:
         """The ledger's event for a line, given by column name. Raises LineError. Called once per line, in order."""
+        ...
+
+    def admit(self, payment: Transfer, line: int) -> Transfer:
+        """As `event`, for a payment that its format has built and checked. If its id is empty, it gets one."""
         ...
 
     def why(self, number: int) -> "Why":
@@ -202,7 +206,15 @@ class PaymentForm:
             currency=currency,
             timeout_s=timeout_s,
         )
-        if given_id is None:
+        return self._identified(payment, line, is_made=given_id is None)
+
+    def admit(self, payment: Transfer, line: int) -> Transfer:
+        if payment.id:
+            return self._identified(payment, line, is_made=False)
+        return self._identified(replace(payment, id=f"{self.run}:{line}"), line, is_made=True)
+
+    def _identified(self, payment: Transfer, line: int, *, is_made: bool) -> Transfer:
+        if is_made:
             self.made_ids += 1
             if self.make_id:
                 payment = replace(payment, id=self.make_id(payment))
@@ -256,6 +268,9 @@ class AccountForm:
             reference=check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID),
             overdraft_limit=limit_minor,
         )
+
+    def admit(self, payment: Transfer, line: int) -> Transfer:
+        raise ConfigError("this file has payments, not accounts: use `raftpay pay`")
 
     def why(self, number: int) -> "Why":
         result = _ACCOUNT_RESULTS[number]

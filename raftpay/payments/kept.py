@@ -36,12 +36,16 @@ _DECODERS: Final[dict[str, msgspec.msgpack.Decoder[_Kept]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """A file as it was when it was read. content: the digest of its bytes. lines, size: how many lines and bytes."""
+    """A file as it was when it was read. content: the digest of its bytes. lines, size: how many lines and bytes.
+
+    is_terminated: its last line ends with a line break.
+    """
 
     file: BinaryIO
     content: str
     lines: int
     size: int
+    is_terminated: bool
 
     def __enter__(self) -> Self:
         return self
@@ -50,11 +54,10 @@ class Copy:
         _close(self.file)
 
 
-def copy_file(path: Path, folder: Path, *, is_lenient: bool = False) -> Copy:
+def copy_file(path: Path, folder: Path) -> Copy:
     """Read the whole file. folder: for the unnamed copy; if it is not writable, the system's temporary folder is used.
 
-    Raises ConfigError if the file cannot be read, is being written, or does not end with a line break, as if truncated.
-    is_lenient: the last is no error.
+    Raises ConfigError if the file cannot be read or is being written.
     """
     with _open_file(path) as source:
         before = os.fstat(source.fileno())
@@ -72,19 +75,12 @@ def copy_file(path: Path, folder: Path, *, is_lenient: bool = False) -> Copy:
             _close(copy)
             raise ConfigError(f"{path} cannot be copied to {folder}, and nothing was sent: {error.strerror}") from error
         after = os.fstat(source.fileno())
-        problem = ""
         if (before.st_size, before.st_mtime_ns) != (after.st_size, after.st_mtime_ns) or size != after.st_size:
-            problem = "is being written to: run the command again when it is complete"
-        elif last != b"\n" and is_lenient:
-            lines += 1
-        elif last != b"\n":
-            problem = (
-                f"may be truncated: line {lines + 1} has no line break at its end. If the file is complete, add one"
-            )
-        if problem:
             _close(copy)
-            raise ConfigError(f"{path} {problem}. Nothing was sent")
-        return Copy(copy, digest.hexdigest(), lines, size)
+            raise ConfigError(
+                f"{path} is being written to: run the command again when it is complete. Nothing was sent"
+            )
+        return Copy(copy, digest.hexdigest(), lines + (last != b"\n"), size, last == b"\n")
 
 
 def _open_file(path: Path) -> BinaryIO:

@@ -6,7 +6,7 @@ half-written file, a file that is already paid, another version of a paid one.
 
 import asyncio
 import shlex
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -17,10 +17,11 @@ from raftpay.payments.adopting import Adoption, Read, Trace
 from raftpay.payments.choice import Choice, Version, choose
 from raftpay.payments.derived import DerivedIds
 from raftpay.payments.earlier import Difference, Earlier, Marks
+from raftpay.payments.formats.source import DuplicateError, Source
 from raftpay.payments.forms import AccountForm, Form, MakeId, PaidId, PaymentForm
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.kept import Checked, Copy, copy_file
-from raftpay.payments.lines import Batch, Sheet
+from raftpay.payments.lines import Batch
 from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.register import Register, Run, moment, recorded_name
 from raftpay.payments.summary import Summary
@@ -48,17 +49,6 @@ class Opened:
     is_resumed: bool = False
 
 
-def sheet_of(copy: Copy, options: PayOptions, form: Form) -> Sheet:
-    copy.file.seek(0)
-    return Sheet(
-        copy.file,
-        str(options.path),
-        form,
-        batch_lines=options.batch,
-        may_ignore_columns=options.may_ignore_columns,
-    )
-
-
 def form_of(options: PayOptions, run: str = "", paid_id: PaidId | None = None, make_id: MakeId | None = None) -> Form:
     own_currencies = None if options.is_lenient else {*options.own_currencies, *options.exponents}
     if options.noun is Noun.ACCOUNTS:
@@ -70,34 +60,33 @@ def form_of(options: PayOptions, run: str = "", paid_id: PaidId | None = None, m
 
 
 def copy_of(options: PayOptions) -> Copy:
-    return copy_file(options.path, options.report_path.parent, is_lenient=options.is_lenient)
+    return copy_file(options.path, options.report_path.parent)
 
 
-async def open_file(options: PayOptions, client: AsyncClient, on_notice: Callable[[str], None]) -> Opened:
+async def open_file(source: Source, client: AsyncClient, on_notice: Callable[[str], None]) -> Opened:
     """Read, check and store the whole file, and record in the ledger that its run begins.
 
     Raises ConfigError if a person has to act first, OutcomeUnknown if no majority answers: nothing was sent then, but
     an earlier run may have paid some or all of it.
     """
-    with copy_of(options) as copy:
-        if options.noun is Noun.ACCOUNTS:
-            return Opened(await _check(copy, options, form_of(options)), copy.size)
-        return await _Payments(options, client, copy, on_notice).open()
+    if source.options.noun is Noun.ACCOUNTS:
+        return Opened(await _check(source, form_of(source.options)), source.copy.size)
+    return await _Payments(source, client, on_notice).open()
 
 
-async def _check(copy: Copy, options: PayOptions, form: Form) -> Checked:
+async def _check(source: Source, form: Form) -> Checked:
     """The lines as events. Raises ConfigError if some are malformed, unless they are to be skipped."""
+    options = source.options
     checked, malformed, seen = Checked(options.noun, options.report_path.parent), Summary(), SeenIds()
     try:
-        sheet = sheet_of(copy, options, form)
-        for batch in sheet:
+        for batch in source.batches(form):
             checked.add(batch)
-            if sheet.has_ids and options.noun is Noun.PAYMENTS:
+            if source.has_ids and options.noun is Noun.PAYMENTS:
                 seen.add(event.id for event in batch.events)
             malformed.count_rejections(batch.rejections)
             # A long file must not delay Ctrl-C.
             await asyncio.sleep(0)
-        if malformed.rejected and not options.skips_malformed:
+        if malformed.rejected and not (options.skips_malformed or source.is_message):
             first = malformed.first_rejections[0]
             lines = "1 malformed line" if malformed.rejected == 1 else f"{malformed.rejected:,} malformed lines"
             raise _MalformedError(
@@ -129,24 +118,21 @@ def refuse_repeated(batches: Iterable[Batch], options: PayOptions) -> None:
 class _Payments:
     """Finds out what a file of payments is, and opens it."""
 
-    def __init__(self, options: PayOptions, client: AsyncClient, copy: Copy, on_notice: Callable[[str], None]) -> None:
-        self._options = options
+    def __init__(self, source: Source, client: AsyncClient, on_notice: Callable[[str], None]) -> None:
+        options = self._options = source.options
         self._run_name = recorded_name(options.run)
         self._on_notice = on_notice
         self._client = client
-        self._copy = copy
-        has_ids = sheet_of(copy, options, form_of(options)).has_ids
-        # The name may be in another encoding than the system's.
-        name = options.path.name.encode(errors="backslashreplace").decode()
-        self._version = Version(name, copy.content, copy.lines, has_ids)
+        self._source = source
+        self._version = Version(source.name, source.content, source.lines, source.has_ids)
         self._marks = Marks()
         self._history: Sequence[Run] = ()
         # All batches of lines checked so far. The last is returned, the others are closed.
         self._checked: list[Checked] = []
         # What earlier versions have paid, while the lines are compared with it.
         self._earlier: Earlier | None = None
-        self._register = Register(client, content=copy.content, name=name)
-        self._adoption = Adoption(options, client, self._register, has_ids=has_ids)
+        self._register = Register(client, content=source.content, name=source.name)
+        self._adoption = Adoption(options, client, self._register, has_ids=source.has_ids)
         # What release a4edf80 has paid of these lines, if a person has to say whether that was this file.
         self._doubt: Trace | None = None
 
@@ -167,6 +153,8 @@ class _Payments:
         """None if a run was adopted, or another command was first to start something else: then choose again."""
         self._history = await self._register.runs()
         found = choose(self._history, self._version, run_name=self._run_name)
+        if self._source.is_message:
+            return await self._open_message(found)
         if await self._adopts_twin(found.run):
             return None
         is_resumed = found.run.begun_at > 0
@@ -184,7 +172,24 @@ class _Payments:
                 # An earlier version has paid a line since the person was asked.
                 self._check_answer(earlier, difference)
         since = (earlier[0] if earlier else run).since if run.has_ids else 0
-        return Opened(self._checked[-1], self._copy.size, run, since, is_resumed)
+        return Opened(self._checked[-1], self._source.copy.size, run, since, is_resumed)
+
+    async def _open_message(self, found: Choice) -> Opened | None:
+        """A message has one run, whatever the options say. None: as for `_try_open`."""
+        if self._options.run or self._options.rest:
+            raise ConfigError("--run and --rest are for tables: a message with new payments needs a new message id")
+        if found.earlier:
+            raise DuplicateError(
+                f"{self._version.name} was started at {moment(found.earlier[0].begun_at)} with other payments. Nothing "
+                "was sent. Send that message unchanged to learn what it paid. Only payments that it did not make "
+                "belong in a message with a new id"
+            )
+        if found.run.is_over:
+            return Opened(Checked(Noun.PAYMENTS, self._options.report_path.parent), 0, found.run)
+        checked = await self._lines(found.run)
+        is_resumed = found.run.begun_at > 0
+        run = found.run if is_resumed else await self._register.begin(found.run)
+        return None if run is None else Opened(checked, self._source.copy.size, run, 0, is_resumed)
 
     async def _begin(self, choice: Choice) -> Choice | None:
         """Check everything, and record that the run begins. None: as for `_try_open`."""
@@ -268,10 +273,10 @@ class _Payments:
         if trace.paid:
             self._on_notice(f"{trace.sentence}. They are not paid again")
 
-    def _read_leniently(self) -> Sheet:
+    def _read_leniently(self) -> Iterator[Batch]:
         """The lines that release a4edf80 would have sent."""
         form = PaymentForm("", None, exponents=self._options.exponents, make_id=lambda _: "")
-        return sheet_of(self._copy, self._options, form)
+        return self._source.batches(form)
 
     def _check_new(self, *, repeats: bool) -> None:
         """Raises ConfigError if an option says what the payments are, and the register contradicts it.
@@ -328,12 +333,12 @@ class _Payments:
     async def _lines(self, run: Run) -> Checked:
         name = self._adoption.name_of(run)
         make_id = None if name is None else DerivedIds(name).id_of
-        checked = await _check(self._copy, self._options, form_of(self._options, run.prefix, self._paid_id, make_id))
+        checked = await _check(self._source, form_of(self._options, run.prefix, self._paid_id, make_id))
         self._checked.append(checked)
         return checked
 
     def _paid_id(self, line: int, payment: Transfer) -> str | None:
-        if not self._version.has_ids:
+        if not (self._version.has_ids or self._source.is_message):
             self._marks.see(payment)
         return self._earlier.take(line, payment) if self._earlier else None
 

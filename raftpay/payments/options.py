@@ -37,6 +37,7 @@ class PayOptions:
     exponents: units of your own that have decimals, with their number, such as {"BTC": 8}.
     is_run_empty: `run` was given, as "". is_lenient: read the file as `raftpay.ops.pay` does. Both serve programs
         written for release a4edf80.
+    is_check: set by `check_file`, so that a format writes no answer.
     """
 
     path: Path
@@ -57,6 +58,7 @@ class PayOptions:
     exponents: Mapping[str, int] = field(default_factory=dict, hash=False)
     is_run_empty: bool = False
     is_lenient: bool = False
+    is_check: bool = False
 
     @property
     def run_name(self) -> str:

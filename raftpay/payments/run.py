@@ -10,20 +10,26 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from types import FrameType
+from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, ConfigError, OutcomeUnknown
-from raftpay.ledger import Transfer
+from raftpay.ledger import Transfer, TransferFlag
 from raftpay.payments.crew import TROUBLE_TOLD_EVERY_S, Crew, CrewOptions, Ending
+from raftpay.payments.formats import source_of
+from raftpay.payments.formats.source import PAID, Results, Source
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.lines import Batch, Rejection
-from raftpay.payments.opening import Opened, copy_of, form_of, open_file, refuse_repeated, sheet_of
+from raftpay.payments.opening import Opened, copy_of, form_of, open_file, refuse_repeated
 from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.register import Register, Run, after_loss, is_restored
 from raftpay.payments.report import Report
 from raftpay.payments.summary import Acknowledgement, Summary
 from raftpay.payments.teller import Start
+
+_PENDING: Final = int(TransferFlag.PENDING)
 
 
 def check_file(options: PayOptions) -> Summary:
@@ -36,9 +42,10 @@ def check_file(options: PayOptions) -> Summary:
     summary, form, seen = Summary(), form_of(options), SeenIds()
     with copy_of(options) as copy:
         report = Report(options.report) if options.report else None
-        sheet = sheet_of(copy, options, form)
-        for batch in sheet:
-            if sheet.has_ids and options.noun is Noun.PAYMENTS:
+        source = source_of(copy, replace(options, is_check=True))
+        summary.understood = source.understood
+        for batch in source.batches(form):
+            if source.has_ids and options.noun is Noun.PAYMENTS:
                 seen.add(event.id for event in batch.events)
             summary.created += len(batch.events)
             summary.count_rejections(batch.rejections)
@@ -50,7 +57,7 @@ def check_file(options: PayOptions) -> Summary:
         summary.ending = "done"
         # As in a run, malformed lines come first.
         if (options.skips_malformed or not summary.rejected) and seen.is_repeated():
-            refuse_repeated(sheet_of(copy, options, form), options)
+            refuse_repeated(source.batches(form), options)
     return summary
 
 
@@ -119,6 +126,8 @@ class PayRun:
         self._is_stopping = False
         self._report = Report(options.report_path)
         self.summary = Summary()
+        # Only for a message, which is answered line by line.
+        self._results: Results | None = None
         # Answered batches waiting for earlier ones, so that the report is in the order of the file.
         self._unordered: dict[int, tuple[Batch, list[Rejection]]] = {}
         self._next_number = 1
@@ -150,11 +159,35 @@ class PayRun:
         meanwhile, or workers cannot be kept alive).
         After any of these, and after any early ending, run the same file again: nothing is done twice.
         """
+        with copy_of(self._options) as copy:
+            source = source_of(copy, self._options)
+            self.summary.understood = source.understood
+            if source.is_message:
+                await self._pay_message(source)
+            else:
+                await self._open_and_pay(source)
+        return self.summary
+
+    async def _pay_message(self, source: Source) -> None:
+        self._results = Results(source.lines)
+        try:
+            await self._open_and_pay(source)
+        except ConfigError as error:
+            self.summary.answer = source.refuse(error)
+            raise
+        except OutcomeUnknown:
+            # The ledger may have been restored, and have lost what it confirmed.
+            self.summary.answer = source.answer(Results(source.lines))
+            raise
+        is_paid = self.summary.ending == "done_before"
+        self.summary.answer = source.answer(Results(source.lines, PAID) if is_paid else self._results)
+
+    async def _open_and_pay(self, source: Source) -> None:
         options = self._options
         async with AsyncClient(
             options.addresses, deadline_s=options.patience_s, certificate=options.certificate
         ) as client:
-            self._opening = asyncio.ensure_future(open_file(self._options, client, self._on_notice))
+            self._opening = asyncio.ensure_future(open_file(source, client, self._on_notice))
             if self._is_stopping:
                 self._opening.cancel()
             try:
@@ -167,13 +200,12 @@ class PayRun:
                 await asyncio.gather(self._opening, return_exceptions=True)
                 if not self._is_stopping:
                     raise
-                return self.summary
+                return
             try:
                 await self._pay(opened, client)
             finally:
                 opened.batches.close()
                 self._report.close()
-        return self.summary
 
     async def _pay(self, opened: Opened, client: AsyncClient) -> None:
         summary, run = self.summary, opened.run
@@ -291,7 +323,9 @@ class PayRun:
             rejections = sorted([*rejections, *refused])
         summary.count_totals(form, paid)
         summary.count_rejections(rejections)
-        summary.has_pending |= any(isinstance(event, Transfer) and event.flags for event in paid)
+        summary.has_pending |= any(isinstance(event, Transfer) and event.flags & _PENDING for event in paid)
+        if self._results is not None:
+            self._results.note(batch.lines, rejections)
         summary.longest_gap_s = max(summary.longest_gap_s, now - self._answered_at)
         self._answered_at = now
         self._unordered[batch.number] = (batch, rejections)

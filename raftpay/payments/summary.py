@@ -58,6 +58,7 @@ class Summary:
     is_repeat: every line had been answered before this run, which made no payment.
     report: where the rejected lines are, if there are any. report_trouble: why some are missing there, or "".
     made_ids: lines that gave no id. is_adopted: release a4edf80 began the file, so it was paid before begun_at.
+    understood: how the file was read. answer: where the answer to a message was written.
     """
 
     created: int = 0
@@ -82,6 +83,8 @@ class Summary:
     report_trouble: str = ""
     made_ids: int = 0
     is_adopted: bool = False
+    understood: list[str] = field(default_factory=list)
+    answer: Path | None = None
 
     @property
     def lines(self) -> int:

@@ -10,29 +10,12 @@ from hypothesis import strategies as st
 
 from raftpay.errors import ConfigError
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
-from raftpay.payments import Noun, PayOptions, Rejection, check_file
-from raftpay.payments.forms import AccountForm, PaymentForm
-from raftpay.payments.lines import Batch, Sheet
-from raftpay.payments.records import RECORD_BYTES_MAX, Place, Records, scan
+from raftpay.payments import Noun, PayOptions, check_file
+from raftpay.payments.formats.records import RECORD_BYTES_MAX, Place, Records, scan
+from tests.payments.reading import events, read, rejections
 
 HEADER = b"id,debit_account,credit_account,amount,currency,code,reference,pending,timeout_s\n"
 GOOD_LINE = b"p1,alice,bob,12.34,EUR,7,Rent,,\n"
-
-
-def read(
-    data: bytes, *, batch_lines: int = 1000, may_ignore_columns: bool = False, is_accounts: bool = False
-) -> list[Batch]:
-    form = AccountForm() if is_accounts else PaymentForm("test")
-    file = io.BytesIO(data)
-    return list(Sheet(file, "f.csv", form, batch_lines=batch_lines, may_ignore_columns=may_ignore_columns))
-
-
-def events(batches: list[Batch]) -> list[Transfer | Account]:
-    return [event for batch in batches for event in batch.events]
-
-
-def rejections(batches: list[Batch]) -> list[Rejection]:
-    return [rejection for batch in batches for rejection in batch.rejections]
 
 
 def test_a_line_is_a_transfer_of_its_columns() -> None:
@@ -58,7 +41,6 @@ def test_columns_are_found_by_name_in_any_order_and_case() -> None:
         (HEADER + GOOD_LINE * 2, [2, 3]),
         ((HEADER + GOOD_LINE * 2).replace(b"\n", b"\r\n"), [2, 3]),
         (b"\xef\xbb\xbf" + HEADER + GOOD_LINE, [2]),
-        (HEADER + GOOD_LINE.rstrip(b"\n"), [2]),
         (HEADER + b"\n\n" + GOOD_LINE + b"\r\n,,,,,,,,\n" + GOOD_LINE, [4, 7]),
         (HEADER + GOOD_LINE.replace(b"Rent", b'"Rent,\nNovember"') + GOOD_LINE, [2, 4]),
         (HEADER + GOOD_LINE.replace(b"Rent", b'"Rent,\r\n""Nov"""') + GOOD_LINE, [2, 4]),
@@ -66,7 +48,7 @@ def test_columns_are_found_by_name_in_any_order_and_case() -> None:
         (HEADER + GOOD_LINE.replace(b"Rent", b'5" pipe') + GOOD_LINE, [2, 3]),
         (HEADER, []),
     ],
-    ids=["lf", "crlf", "bom", "no end of line", "blank", "newline", "quotes", "quoted", "stray quote", "no lines"],
+    ids=["lf", "crlf", "bom", "blank", "newline", "quotes", "quoted", "stray quote", "no lines"],
 )
 def test_line_ends_blank_lines_and_quotes_do_not_shift_line_numbers(data: bytes, lines: list[int]) -> None:
     batches = read(data)
@@ -193,7 +175,7 @@ def test_an_account_file_gives_accounts() -> None:
     header = b"id,currency,code,reference,flags,overdraft_limit\n"
     line = b"alice,EUR,1,Alice,debits_must_not_exceed_credits | closed,250.00\n"
 
-    batches = read(header + line + b"bob,JPY,,,,\n", is_accounts=True)
+    batches = read(header + line + b"bob,JPY,,,,\n", noun=Noun.ACCOUNTS)
 
     flags = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CLOSED
     assert events(batches) == [Account("alice", "EUR", 1, flags, "Alice", 25000), Account("bob", "JPY")]
@@ -212,7 +194,7 @@ def test_an_account_file_gives_accounts() -> None:
     ],
 )
 def test_a_wrong_account_line_is_named(line: bytes, result: str, reason: str) -> None:
-    (rejection,) = rejections(read(b"id,currency,code,reference,flags,overdraft_limit\n" + line, is_accounts=True))
+    (rejection,) = rejections(read(b"id,currency,code,reference,flags,overdraft_limit\n" + line, noun=Noun.ACCOUNTS))
 
     assert rejection.result == result
     assert reason in rejection.reason
@@ -221,7 +203,7 @@ def test_a_wrong_account_line_is_named(line: bytes, result: str, reason: str) ->
 def test_batches_hold_so_many_lines_good_and_bad_together() -> None:
     data = HEADER + GOOD_LINE * 3 + b"broken\n" + GOOD_LINE * 3
 
-    batches = read(data, batch_lines=2)
+    batches = read(data, batch=2)
 
     assert [(batch.number, batch.lines, [r.line for r in batch.rejections]) for batch in batches] == [
         (1, [2, 3], []),

@@ -1,7 +1,7 @@
 """Two ledgers with a common past, compared by `raftpay reconcile` and, in the plainest way, here."""
 
 import csv
-from io import BytesIO, StringIO
+from io import StringIO
 from random import Random
 
 import pytest
@@ -25,13 +25,12 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.payments.export import PAYMENT_COLUMNS, payment_line
-from raftpay.payments.forms import PaymentForm
 from raftpay.payments.ids import next_id
-from raftpay.payments.lines import Sheet
 from raftpay.payments.register import CURRENCY, FILES, RUNS, note
 from raftpay.recovery.comparing import NOT_AS_BEFORE, Fate, Finding, as_sent, compare_transfers
 from tests.ledger.random_commands import SECOND, CommandMaker
 from tests.ledger.real import RealBooks
+from tests.payments.reading import read
 
 
 class Told(RealBooks):
@@ -106,9 +105,7 @@ def test_the_file_makes_lost_payments_once_whoever_else_sends_them(seed: int) ->
     lost = [finding.record for finding in compare(old, new) if finding.fate is Fate.LOST]
     file = StringIO(newline="")
     csv.writer(file).writerows([PAYMENT_COLUMNS, *(payment_line(as_sent(record)) for record in lost)])
-    sheet = Sheet(
-        BytesIO(file.getvalue().encode()), "lost.csv", PaymentForm(""), batch_lines=9, may_ignore_columns=False
-    )
+    sheet = read(file.getvalue().encode())
 
     paid = [event for batch in sheet for event in batch.events if isinstance(event, Transfer)]
     first = new.results(paid)

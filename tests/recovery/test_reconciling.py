@@ -28,9 +28,8 @@ from raftpay.ledger import (
 from raftpay.ledger.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from raftpay.payments.forms import AccountForm
+from raftpay.payments import Noun
 from raftpay.payments.ids import next_id
-from raftpay.payments.lines import Sheet
 from raftpay.recovery.backups import SavedState, open_backups
 from raftpay.recovery.comparing import Fate
 from raftpay.recovery.reconciling import LostFiles, reconcile
@@ -40,6 +39,7 @@ from raftpay.storage.directory import DataDirectory
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.conftest import QUICK
+from tests.payments.reading import read
 from tests.replica.test_replay import CLUSTER, LAST, node
 
 SIZES = WindowSizes()
@@ -128,10 +128,8 @@ def test_accounts_come_back_with_their_rules(tmp_path: Path) -> None:
         found = reconcile(old, new, certain_until=10, now_ns=10, files=files)
 
     assert (found.missing_accounts.first, found.altered_accounts.first) == (["lost", "token"], ["kept", "limited"])
-    form = AccountForm({"SHELL": 0})
-    with files.accounts.path.open("rb") as file:
-        loaded = [batch.events for batch in Sheet(file, "", form, batch_lines=9, may_ignore_columns=False)]
-    assert loaded == [[lost, token]]
+    loaded = read(files.accounts.path.read_bytes(), noun=Noun.ACCOUNTS, own_currencies=["SHELL"])
+    assert [batch.events for batch in loaded] == [[lost, token]]
     assert files.accounts.options == ["--own-currency", "SHELL"]
     assert column(files.decisions.path, "command") == [
         "raftpay account limit limited 99 --minor",

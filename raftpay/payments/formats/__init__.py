@@ -1,0 +1,33 @@
+"""The formats of files. Each is recognised by its content, never by its name, and becomes a Source (source.py).
+
+To add one, subclass Source and add a row to FORMATS. The check, the register and the workers are the same for all.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from raftpay.payments.formats.source import Source
+from raftpay.payments.formats.table import Table
+from raftpay.payments.kept import Copy
+from raftpay.payments.options import PayOptions
+
+HEAD_BYTES: Final = 4096
+
+
+class Format(NamedTuple):
+    """recognises: is given the first HEAD_BYTES of a file. open: raises ConfigError if the whole file is unusable."""
+
+    recognises: Callable[[bytes], bool]
+    open: Callable[[Copy, PayOptions], Source]
+
+
+# The first that recognises a file reads it.
+FORMATS: Final = (Format(lambda _: True, Table),)
+
+
+def source_of(copy: Copy, options: PayOptions) -> Source:
+    """Raises ConfigError if the file as a whole is unusable."""
+    copy.file.seek(0)
+    head = copy.file.read(HEAD_BYTES)
+    copy.file.seek(0)
+    return next(each for each in FORMATS if each.recognises(head)).open(copy, options)
