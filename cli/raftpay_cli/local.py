@@ -1,12 +1,14 @@
-"""`raftpay local …`: kills, stops, starts or pauses nodes through the supervisor that owns the processes."""
+"""`raftpay local …`: kills, stops, starts, pauses or slows nodes through the supervisor that owns the processes."""
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import click
 import msgspec
 
 from raftpay.local.control import Action, Answer, Order, send
+from raftpay.local.sickness import USUAL, Sickness
 from raftpay_cli.command import Group, data_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, table, word
@@ -15,7 +17,7 @@ from raftpay_cli.settings import Settings
 
 @click.group(cls=Group)
 def local() -> None:
-    """Kill, stop, start, pause or resume a node of a local cluster started with `raftpay up`.
+    """Kill, stop, start, pause or slow a node of a local cluster started with `raftpay up`.
 
     NODE is a node's name, such as n1, or the word "leader".
     """
@@ -26,16 +28,56 @@ def _show_list(settings: Settings, answer: Answer) -> None:
     for node in answer.nodes:
         pid = "-" if node.pid is None else str(node.pid)
         shown.add_row(node.name, word(node.state), pid, node.client, os.path.relpath(node.log))
-    emit(msgspec.to_builtins(answer.nodes), is_json=settings.is_json, table=lambda: [shown])
+    sick = [f"{node.name} is sick: {node.sickness}" for node in answer.nodes if str(node.sickness)]
+    emit(msgspec.to_builtins(answer.nodes), is_json=settings.is_json, table=lambda: [shown, *sick])
 
 
 @local.command("list")
 @data_option
 @pass_settings
 def list_nodes(settings: Settings, data: Path | None) -> int:
-    """List the node processes: state, process id, address, log."""
+    """List the node processes: state, process id, address, log, and how they are slowed."""
     _show_list(settings, send(settings.directory(data), Order("list")))
     return ExitCode.OK
+
+
+def _order(settings: Settings, data: Path | None, order: Order) -> int:
+    answer = send(settings.directory(data), order)
+    settings.settle(f"{answer.message}.")
+    value = {"action": order.action, "node": answer.node, "message": answer.message}
+    emit(value, is_json=settings.is_json, table=lambda: [answer.message])
+    return ExitCode.OK
+
+
+def _strength(flag: str, field: str, help_line: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
+    """An option whose value may be left out."""
+    usual, unit = getattr(USUAL, field), field.rpartition("_")[2].upper()
+    help_line += f"  [without {unit}: {usual}]"
+    return click.option(flag, field, type=float, is_flag=False, flag_value=usual, metavar=f"[{unit}]", help=help_line)
+
+
+@local.command()
+@click.argument("node")
+@_strength("--disk", "disk_ms", "Each fsync takes MS milliseconds longer.")
+@_strength("--cpu", "cpu_percent", "The node runs for only PERCENT of every 100 ms, as under a CPU quota.")
+@_strength("--link", "link_ms", "Messages to and from the other nodes take MS milliseconds longer, each way.")
+@_strength("--loss", "loss_percent", "PERCENT of those messages are lost; each loss stalls its connection for 200 ms.")
+@click.option("--to", "peers", multiple=True, metavar="NODE", help="Only the link to this node is slow or lossy.")
+@data_option
+@pass_settings
+def slow(settings: Settings, /, node: str, peers: tuple[str, ...], data: Path | None, **strengths: float | None) -> int:
+    """Make NODE sick while it runs: a slow disk, too little CPU, or slow or lossy links.
+
+    The options may be combined, and replace an earlier sickness of NODE. It lasts, also if NODE is restarted, until
+    `raftpay local cure NODE` or the end of `raftpay up`. Clients' connections are not slowed. It needs no root, and
+    cannot reach a node that `raftpay up` did not start.
+    """
+    given = {field: value for field, value in strengths.items() if value is not None}
+    if not given:
+        raise click.UsageError("say what is to be slow: --disk, --cpu, --link or --loss")
+    if peers and not given.keys() & {"link_ms", "loss_percent"}:
+        raise click.UsageError("--to names a link: add --link or --loss")
+    return _order(settings, data, Order("slow", node, Sickness(peers=peers, **given)))
 
 
 def _add(action: Action, help_line: str) -> None:
@@ -46,11 +88,7 @@ def _add(action: Action, help_line: str) -> None:
     @data_option
     @pass_settings
     def act(settings: Settings, node: str, data: Path | None) -> int:
-        answer = send(settings.directory(data), Order(action, node))
-        settings.settle(f"{answer.message}.")
-        value = {"action": action, "node": answer.node, "message": answer.message}
-        emit(value, is_json=settings.is_json, table=lambda: [answer.message])
-        return ExitCode.OK
+        return _order(settings, data, Order(action, node))
 
 
 _add("kill", "Kill NODE at once with SIGKILL, as if its machine had lost power.")
@@ -58,3 +96,4 @@ _add("stop", "Stop NODE cleanly with SIGTERM: it hands over leadership first.")
 _add("start", "Start NODE again after it was killed, stopped or died; it catches up by itself.")
 _add("pause", "Pause NODE with SIGSTOP, like a machine that hangs.")
 _add("resume", "Let a paused NODE continue, with SIGCONT.")
+_add("cure", "End what `raftpay local slow` did to NODE.")

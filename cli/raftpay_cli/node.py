@@ -41,9 +41,13 @@ def run(settings: Settings, name: str, die_with_parent: tuple[int, int] | None) 
     from raftpay.local.parent import die_with_parent as tie_to_parent  # noqa: PLC0415
     from raftpay.node import run_node_process  # noqa: PLC0415
 
+    on_start = None
     if die_with_parent is not None:
         tie_to_parent(*die_with_parent)
-    run_node_process(settings.cluster(), name)
+        from raftpay.local.slowing import take_orders  # noqa: PLC0415
+
+        on_start = take_orders
+    run_node_process(settings.cluster(), name, on_start=on_start)
     return ExitCode.OK
 
 

@@ -1,4 +1,4 @@
-"""A cluster of node processes on this machine: started, stopped, killed, paused, and never left behind.
+"""A cluster of node processes on this machine: started, stopped, killed, paused, slowed, and never left behind.
 
 `LocalCluster` is the library under `raftpay up`, the demo, the benches and the chaos tests. It controls every process
 through the handle that started it, never through a pid file or a name. A node dies with the process that owns its
@@ -25,10 +25,13 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self, TypeVar
 
+import msgspec
+
 from raftpay.client import NodeStatus
 from raftpay.config import ClusterConfig, load, render_local
 from raftpay.errors import ConfigError, LocalClusterError
 from raftpay.local.ports import LOOPBACK, fixed_ports, free_pairs
+from raftpay.local.sickness import HEALTHY, Sickness, symptoms_of
 from raftpay.operations import Founded
 from raftpay.ops.found import try_found
 from raftpay.ops.probe import is_serving, probe
@@ -73,6 +76,7 @@ class _Node:
     process: the handle, or None before the first start. state: what we last did to it or saw of it.
     log_start: where the output of the current process begins in the log file.
     guard: a pipe that reads as closed once the process is set to die with us; None after that.
+    sickness: lasts until it is cured, also over restarts of the process.
     """
 
     name: str
@@ -81,6 +85,7 @@ class _Node:
     state: NodeState = NodeState.STOPPED
     log_start: int = 0
     guard: int | None = None
+    sickness: Sickness = HEALTHY
     lock: threading.RLock = field(default_factory=threading.RLock)
 
 
@@ -160,6 +165,10 @@ class LocalCluster:
         node = self._node(name)
         is_alive = self.state(name) in (NodeState.RUNNING, NodeState.PAUSED)
         return node.process.pid if node.process is not None and is_alive else None
+
+    def sickness(self, name: str) -> Sickness:
+        """How the node is slowed."""
+        return self._node(name).sickness
 
     def log_path(self, name: str) -> Path:
         return self._node(name).log
@@ -268,13 +277,14 @@ class LocalCluster:
         with node.lock:
             if self.state(name) in (NodeState.RUNNING, NodeState.PAUSED):
                 raise LocalClusterError(f"{name} runs already ({node.state})")
-            _close_guard(node)
+            _close_pipes(node)
             node.guard, guarded = os.pipe()
             try:
                 self._spawn(node, guarded)
             finally:
                 os.close(guarded)
             node.state = NodeState.RUNNING
+            self._tell_symptoms(node)
 
     def stop_node(self, name: str, *, timeout_s: float = STOP_TIMEOUT_S) -> bool:
         """SIGTERM, then wait while the node hands over leadership and closes its files. False if it had to be
@@ -306,6 +316,22 @@ class LocalCluster:
     def resume(self, name: str) -> None:
         """SIGCONT."""
         self._signal(name, signal.SIGCONT, NodeState.RUNNING)
+        self._tell_symptoms(self._node(name))
+
+    def slow(self, name: str, sickness: Sickness) -> None:
+        """Give a node this sickness in place of its present one, such as `Sickness(link_ms=25)`, until `cure`.
+
+        It takes effect a moment later, without a restart. Raises ConfigError if it names a peer that is none.
+        """
+        if strangers := set(sickness.peers) - (set(self.names) - {name}):
+            raise ConfigError(f"{name} has no link to {min(strangers)!r}: the nodes are {', '.join(self.names)}")
+        self._node(name).sickness = sickness
+        for node in self._nodes.values():
+            self._tell_symptoms(node)
+
+    def cure(self, name: str) -> None:
+        """End what `slow` did to a node."""
+        self.slow(name, HEALTHY)
 
     # --- queries
 
@@ -443,7 +469,8 @@ class LocalCluster:
             node.process = _starter.submit(
                 subprocess.Popen,
                 [*self._command(node.name), "--die-with-parent", str(os.getpid()), str(guarded)],
-                stdin=subprocess.DEVNULL,
+                bufsize=0,
+                stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=subprocess.STDOUT,
                 env={**os.environ, **self._environment},
@@ -452,6 +479,15 @@ class LocalCluster:
                 # Ctrl-C at the terminal is for the supervisor, which then stops the nodes.
                 start_new_session=True,
             ).result()
+
+    def _tell_symptoms(self, node: _Node) -> None:
+        with node.lock:
+            # A paused process would let the pipe fill up.
+            if node.state is NodeState.RUNNING and node.process is not None and node.process.stdin is not None:
+                symptoms = symptoms_of(node.name, {name: other.sickness for name, other in self._nodes.items()})
+                # The process has ended, or the pipe has been closed: nobody is left to tell.
+                with contextlib.suppress(BrokenPipeError, ValueError):
+                    node.process.stdin.write(msgspec.json.encode(symptoms) + b"\n")
 
     def _command(self, name: str) -> list[str]:
         run = [sys.executable, "-m", "raftpay_cli", "node", "run"]
@@ -487,6 +523,8 @@ class LocalCluster:
             self._look_at(node)
             if node.process is None or node.state not in (NodeState.RUNNING, NodeState.PAUSED):
                 return False
+            # This cures it, so that it stops in time.
+            _close_pipes(node)
             node.process.terminate()
             # A paused process would never handle the signal.
             node.process.send_signal(signal.SIGCONT)
@@ -522,7 +560,7 @@ class LocalCluster:
 
     def _close(self) -> None:
         for node in self._nodes.values():
-            _close_guard(node)
+            _close_pipes(node)
         with self._close_lock:
             if self._lock_file is not None:
                 os.close(self._lock_file)
@@ -532,6 +570,12 @@ class LocalCluster:
 def create_owned(path: Path | str, flags: int) -> int:
     """An opener for files beside the nodes' data, so that a run with sudo does not lock out the directory's owner."""
     return open_or_create(Path(path), flags, 0o666)
+
+
+def _close_pipes(node: _Node) -> None:
+    _close_guard(node)
+    if node.process is not None and node.process.stdin is not None:
+        node.process.stdin.close()
 
 
 def _close_guard(node: _Node) -> None:

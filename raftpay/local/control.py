@@ -18,20 +18,25 @@ import msgspec
 from msgspec import Struct
 
 from raftpay.errors import ConfigError, LocalClusterError
+from raftpay.local.sickness import HEALTHY, Sickness
 
 SOCKET_NAME: Final = "local.sock"
 LINE_BYTES_MAX: Final = 64 * 1024
 # A graceful stop of all nodes is the longest order.
 ANSWER_TIMEOUT_S: Final = 60.0
 
-Action = Literal["list", "ready", "kill", "stop", "start", "pause", "resume", "down"]
+Action = Literal["list", "ready", "kill", "stop", "start", "pause", "resume", "slow", "cure", "down"]
 
 
-class Order(Struct, frozen=True, forbid_unknown_fields=True):
-    """A request to the supervisor. node: a name, or "leader"; empty for list, ready and down."""
+class Order(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A request to the supervisor. node: a name, or "leader"; empty for list, ready and down.
+
+    sickness: for slow. It replaces the node's present one. Others leave it out, as an earlier supervisor requires.
+    """
 
     action: Action
     node: str = ""
+    sickness: Sickness | None = None
 
 
 class NodeLine(Struct, frozen=True):
@@ -42,6 +47,7 @@ class NodeLine(Struct, frozen=True):
     pid: int | None
     client: str
     log: str
+    sickness: Sickness = HEALTHY
 
 
 class Answer(Struct, frozen=True):

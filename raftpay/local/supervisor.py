@@ -214,6 +214,14 @@ class Supervisor:
             case "resume":
                 cluster.resume(name)
                 message = f"{name} continues (SIGCONT)"
+            case "slow":
+                if order.sickness is None or not str(order.sickness):
+                    raise ConfigError(f"that would not slow {name}. To end its sickness: `raftpay local cure {name}`")
+                cluster.slow(name, order.sickness)
+                message = f"{name}{was} is sick: {order.sickness}. End that with `raftpay local cure {name}`"
+            case "cure":
+                message = f"{name} is cured" if str(cluster.sickness(name)) else f"{name} was not slowed"
+                cluster.cure(name)
             case _:
                 message = self._start(name)
         return self._answer(node=name, message=message)
@@ -233,7 +241,12 @@ class Supervisor:
         cluster = self._cluster
         lines = [
             NodeLine(
-                name, str(cluster.state(name)), cluster.pid(name), cluster.address(name), str(cluster.log_path(name))
+                name,
+                str(cluster.state(name)),
+                cluster.pid(name),
+                cluster.address(name),
+                str(cluster.log_path(name)),
+                cluster.sickness(name),
             )
             for name in cluster.names
         ]

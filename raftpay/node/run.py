@@ -45,8 +45,11 @@ _KEPT_BYTES: Final = 64 << 20
 # One heap for all threads, so that each can use what another has freed.
 _M_ARENA_MAX: Final = -8
 
+# Called on the loop once the node takes part in its cluster.
+OnStart = Callable[[Node], None] | None
 
-async def run_node(config: ClusterConfig, name: str) -> None:
+
+async def run_node(config: ClusterConfig, name: str, *, on_start: OnStart = None) -> None:
     """Run a node until it is told to stop. Returns after a graceful stop.
 
     Raises ConfigError (configuration, ports, python -O), StorageError (the data directory or the disk) and
@@ -63,7 +66,7 @@ async def run_node(config: ClusterConfig, name: str) -> None:
     # What asyncio and other libraries log would otherwise be written to stderr by the event loop.
     logging.getLogger().addHandler(handler)
     try:
-        await _run(config, name, handler)
+        await _run(config, name, handler, on_start)
     finally:
         for source in ("raftpay", None):
             logging.getLogger(source).removeHandler(handler)
@@ -71,12 +74,12 @@ async def run_node(config: ClusterConfig, name: str) -> None:
         handler.close()
 
 
-def run_node_process(config: ClusterConfig, name: str) -> None:
+def run_node_process(config: ClusterConfig, name: str, *, on_start: OnStart = None) -> None:
     """Run a node as this process's only work, on uvloop if installed. Raises the same as `run_node`."""
     logging.captureWarnings(True)
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-            runner.run(run_node(config, name))
+            runner.run(run_node(config, name, on_start=on_start))
     finally:
         # Closing the loop has restored their default action.
         for number in _HARMLESS_SIGNALS:
@@ -99,7 +102,7 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return uvloop.new_event_loop
 
 
-async def _run(config: ClusterConfig, name: str, log: BackgroundHandler) -> None:
+async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_start: OnStart) -> None:
     loop = asyncio.get_running_loop()
     broken: asyncio.Future[Exception] = loop.create_future()
     loop.set_exception_handler(lambda _, context: _note_bug(broken, context))
@@ -115,6 +118,8 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler) -> None
     config = _within_file_limit(config)
     check_files_are_back(config.node(name).data)
     node = await Node.start(config, name)
+    if on_start is not None:
+        on_start(node)
     loop.add_signal_handler(signal.SIGHUP, _reload, node)
     if hung_up.is_set():
         _reload(node)

@@ -211,6 +211,10 @@ class RaftNode:
         return 0 if self.snapshots is None else self.snapshots.index
 
     @property
+    def links(self) -> Links:
+        return self._transport
+
+    @property
     def sent_bytes(self) -> int:
         """To all peers, since the start."""
         return self._transport.sent_bytes

@@ -369,6 +369,10 @@ class PeerTransport:
         reasons = [dialler.refusal for dialler, _ in self._diallers.values() if dialler.refusal]
         return next(filter(version_problem, reasons), reasons[0] if reasons else "")
 
+    def outgoing(self) -> dict[str, _Connection]:
+        """The connections that this node speaks on, by peer."""
+        return {peer: dialler.connection for peer, (dialler, _) in self._diallers.items() if dialler.connection}
+
     def _dial(self) -> None:
         wanted = self._guests | self._peers
         for peer, (dialler, task) in list(self._diallers.items()):

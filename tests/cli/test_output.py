@@ -61,8 +61,10 @@ ACCESS = {("access", "add"), ("access", "remove")}
 ALIKE = {
     ("account", "unfreeze"),
     ("account", "limit"),
+    ("local", "cure"),
     ("local", "pause"),
     ("local", "resume"),
+    ("local", "slow"),
     ("local", "stop"),
     ("standby", "switch"),
 }

@@ -167,6 +167,10 @@ def test_nodes_are_killed_paused_and_started_through_the_supervisor() -> None:
         started = raftpay("local", "start", leader)
         paused = raftpay("local", "pause", other, "--json")
         resumed = raftpay("local", "resume", other)
+        slowed = raftpay("local", "slow", other, "--disk", "--link", "3", "--to", leader)
+        sick = json.loads(raftpay("local", "list", "--json").stdout)
+        too_slow = raftpay("local", "slow", other, "--cpu", "0")
+        cured = raftpay("local", "cure", other)
         stopped = raftpay("local", "stop", other)
         unknown = raftpay("local", "kill", "n9")
 
@@ -180,6 +184,10 @@ def test_nodes_are_killed_paused_and_started_through_the_supervisor() -> None:
     assert f"{leader} runs (process " in started.stdout
     assert json.loads(paused.stdout)["node"] == other
     assert resumed.returncode == ExitCode.OK
+    assert f"each fsync takes 50 ms longer; its links to {leader} take 3 ms longer each way" in slowed.stdout
+    assert {node["name"] for node in sick if node["sickness"]["disk_ms"]} == {other}
+    assert (too_slow.returncode, "expected 1 to 100" in too_slow.stderr) == (ExitCode.USAGE, True)
+    assert cured.stdout == f"{other} is cured\n"
     assert f"{other} has stopped" in stopped.stdout.replace(", the leader,", "")
     assert unknown.returncode == ExitCode.USAGE
     assert "there is no node 'n9'" in unknown.stderr
