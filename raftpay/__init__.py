@@ -7,48 +7,39 @@ PYTEST_DONT_REWRITE: otherwise pytest warns if a program imports this package be
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
+# fmt: off
+# isort: off
 if TYPE_CHECKING:
     from raftpay.client import AsyncClient, Client, NodeStatus, Outcome, Outcomes, StateDigest, TrialBalance, new_id
-    from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, RaftpayError, Rejected
+    from raftpay.errors import (
+        BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, RaftpayError, Rejected,
+    )
     from raftpay.ledger import (
-        Account,
-        AccountFlag,
-        AccountQuery,
-        AccountRecord,
-        AccountsQuery,
-        BalanceRecord,
-        CreateAccountResult,
-        CreateTransferResult,
-        CurrencyTotals,
-        OperatorAction,
-        OperatorResult,
-        Page,
-        ResultClass,
-        Transfer,
-        TransferFlag,
-        TransferQuery,
-        TransferRecord,
+        Account, AccountFlag, AccountQuery, AccountRecord, AccountsQuery, BalanceRecord, Change, ChangePage,
+        CreateAccountResult, CreateTransferResult, CurrencyTotals, OperatorAction, OperatorResult, Page, ResultClass,
+        Transfer, TransferFlag, TransferQuery, TransferRecord,
     )
     from raftpay.payments.decimals import to_decimal, to_minor
     from raftpay.payments.money import AmountError
 
 __version__ = "0.2.0"
 
-# fmt: off
 __all__ = [
     "Account", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AmountError", "AsyncClient",
-    "BalanceRecord", "BooksRestored",
-    "Client", "ClientError", "CreateAccountResult", "CreateTransferResult", "CurrencyTotals", "NodeStatus",
-    "NotCommitted", "OperatorAction", "OperatorResult", "Outcome", "OutcomeUnknown", "Outcomes", "Page", "RaftpayError",
-    "Rejected", "ResultClass", "StateDigest", "Transfer", "TransferFlag", "TransferQuery", "TransferRecord",
-    "TrialBalance", "__version__", "new_id", "to_decimal", "to_minor",
+    "BalanceRecord", "BooksRestored", "Change", "ChangePage", "Client", "ClientError", "CreateAccountResult",
+    "CreateTransferResult", "CurrencyTotals", "CursorLost", "NodeStatus", "NotCommitted", "OperatorAction",
+    "OperatorResult", "Outcome", "OutcomeUnknown", "Outcomes", "Page", "RaftpayError", "Rejected", "ResultClass",
+    "StateDigest", "Transfer", "TransferFlag", "TransferQuery", "TransferRecord", "TrialBalance", "__version__",
+    "new_id", "to_decimal", "to_minor",
 ]
 
 _ROOMS: Final = {
     "raftpay.client": {
         "AsyncClient", "Client", "NodeStatus", "Outcome", "Outcomes", "StateDigest", "TrialBalance", "new_id",
     },
-    "raftpay.errors": {"BooksRestored", "ClientError", "NotCommitted", "OutcomeUnknown", "RaftpayError", "Rejected"},
+    "raftpay.errors": {
+        "BooksRestored", "ClientError", "CursorLost", "NotCommitted", "OutcomeUnknown", "RaftpayError", "Rejected",
+    },
     "raftpay.payments.decimals": {"to_decimal", "to_minor"},
     "raftpay.payments.money": {"AmountError"},
 }

@@ -27,7 +27,8 @@ RaftpayError
     ├── NotCommitted         no attempt of this client took effect: safe to send again
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
     └── Rejected             the same, but sending it again will not help
-        └── BooksRestored    the ledger was restored since this client began: payments may be missing
+        ├── BooksRestored    the ledger was restored since this client began: payments may be missing
+        └── CursorLost       a cursor from before a restore, or from another ledger
 """
 
 
@@ -175,7 +176,26 @@ class OutcomeUnknown(ClientError):
 
 
 class Rejected(ClientError):
-    """No attempt of this client took effect, and sending it again will not help. The message says what to correct."""
+    """No attempt of this client took effect, and sending it again will not help. The message says what to correct.
+
+    code: why, as a word that will not change. Later releases may add others.
+        `token`: the token is unknown or missing, or access was revoked.
+        `role`: the caller's role or account prefix does not allow this.
+        `field`: an argument is invalid.
+        `limit`: the request, or its answer, is too large.
+        `unsupported`: a node runs a release that lacks this feature. Upgrade all nodes.
+        `restored`, `cursor`: see BooksRestored and CursorLost.
+        `usage`: the client is closed, or cannot be used from here.
+        `state`: it is not possible with this cluster as it is, such as removing its last member.
+    field: the argument at fault, such as "transfers[2].amount" or "query.limit"; "" if there is none.
+    """
+
+    code = "state"
+
+    def __init__(self, *args: object, code: str = "", field: str = "") -> None:
+        super().__init__(*args)
+        self.code = code or ("field" if field and self.code == "state" else self.code)
+        self.field = field
 
 
 class BooksRestored(Rejected):
@@ -184,3 +204,14 @@ class BooksRestored(Rejected):
     Acknowledged payments may be missing, and sending one again would make it again. Find out what is missing, then
     continue with a new client. As the `__cause__` of OutcomeUnknown, it means that retrying will bring no outcome.
     """
+
+    code = "restored"
+
+
+class CursorLost(Rejected):
+    """The cursor belongs to another ledger, or to this one before it was restored: what you read may no longer be true.
+
+    Read again from the start, and compare that with what you have.
+    """
+
+    code = "cursor"

@@ -20,6 +20,7 @@ from raftpay.ledger import (
     AccountRecord,
     AccountsQuery,
     BalanceRecord,
+    ChangePage,
     CurrencyTotals,
     OperatorAction,
     Page,
@@ -115,6 +116,14 @@ class OfAccounts(Question, frozen=True):
 class BalanceAt(Question, frozen=True):
     account_id: str
     time: Unsigned
+
+
+class ChangesAfter(Question, frozen=True):
+    """after: a cursor, "start" or "end". wait_s: how long the node may wait for an event if there is none yet."""
+
+    after: str = "start"
+    limit: Annotated[int, Meta(ge=1, le=QUERY_LIMIT_MAX)] = 1000
+    wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
 
 
 class DigestAt(Request, frozen=True):
@@ -488,6 +497,9 @@ class Operations:
     )
     list_accounts = Operation(
         OfAccounts, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation."
+    )
+    changes = Operation(
+        ChangesAfter, ChangePage, Role.READER, "The events after a cursor, `start` or `end`. Waits up to 10 s for one."
     )
     trial_balance = Operation(
         Question, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."

@@ -106,6 +106,10 @@ class EventBatch(Struct, frozen=True, gc=False):
         return [event.id for event in _NAMES.decode(join_events([self.body], self.count))]
 
 
+def invalid(field: str, complaint: str) -> Rejected:
+    return Rejected(f"{field}: {complaint}", field=field)
+
+
 def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[EventBatch]:
     """Check and encode the events of one call, in order and in as few batches as the limits allow."""
     if type(events) is not list:
@@ -117,7 +121,7 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
             return [EventBatch(encoded[1:], 1, is_alone)]
     if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
-        raise Rejected(f"{kind.name}[{index}]: found {type(events[index]).__name__}, expected {kind.struct.__name__}")
+        raise invalid(f"{kind.name}[{index}]", f"found {type(events[index]).__name__}, expected {kind.struct.__name__}")
     if len(events) <= kind.part_events:
         return _encode_some(kind, events, 0)
     return [
@@ -140,14 +144,18 @@ def _encode_some(
     if is_part and is_tied:
         raise Rejected(
             f"{kind.name}: more than {BATCH_EVENTS_MAX} (BATCH_EVENTS_MAX) events, some of them LINKED or IMPORTED: "
-            "these share their fate within one request, so split the list into requests yourself"
+            "these share their fate within one request, so split the list into requests yourself",
+            code="limit",
+            field=kind.name,
         )
     if len(encoded) <= EVENTS_BYTES_MAX:
         return [EventBatch(encoded[header_length(len(events)) :], len(events), is_alone)]
     if is_tied or len(events) == 1:
         raise Rejected(
             f"{kind.name}[{first}]: {len(events)} event(s) that must travel together are {len(encoded)} bytes long, "
-            f"at most {EVENTS_BYTES_MAX} fit into a request"
+            f"at most {EVENTS_BYTES_MAX} fit into a request",
+            code="limit",
+            field=f"{kind.name}[{first}]",
         )
     middle = len(events) // 2
     return [
@@ -187,22 +195,22 @@ def check_value(value: object, expected: Any, where: str) -> None:  # Any: a typ
     """Raise Rejected if it is not of the expected type."""
     if isinstance(expected, type) and issubclass(expected, Struct):
         if type(value) is not expected:
-            raise Rejected(f"{where}: found {type(value).__name__}, expected {expected.__name__}")
+            raise invalid(where, f"found {type(value).__name__}, expected {expected.__name__}")
         check_fields(value, f"{where}.")
         return
     try:
         encoded = _ENCODER.encode(value)
         msgspec.msgpack.decode(encoded, type=expected)
     except OverflowError as error:
-        raise Rejected(f"{where}: found an integer of more than 64 bits, expected at most 2^63-1") from error
+        raise invalid(where, "found an integer of more than 64 bits, expected at most 2^63-1") from error
     except UnicodeError as error:
-        raise Rejected(f"{where}: found text that is not valid Unicode (a lone surrogate)") from error
+        raise invalid(where, "found text that is not valid Unicode (a lone surrogate)") from error
     except (ValueError, TypeError, RecursionError) as error:
         text = str(error)
         place = _PLACE.search(text)
         path = place["path"] if place else ""
         found = len(value) if " of length " in text and isinstance(value, Sized) else type(value).__name__
-        raise Rejected(f"{where}{path}: {_FOUND.sub('', _PLACE.sub('', text))}, found {found}") from error
+        raise invalid(where + path, f"{_FOUND.sub('', _PLACE.sub('', text))}, found {found}") from error
 
 
 def listed(items: Sequence[Item], name: str, kind: type[Item]) -> list[Item]:
@@ -210,7 +218,7 @@ def listed(items: Sequence[Item], name: str, kind: type[Item]) -> list[Item]:
     if isinstance(items, list):
         return items
     if not isinstance(items, tuple):
-        raise Rejected(f"{name}: found {type(items).__name__}, expected a list of {kind.__name__}")
+        raise invalid(name, f"found {type(items).__name__}, expected a list of {kind.__name__}")
     return list(items)
 
 
@@ -247,7 +255,7 @@ def join_events(bodies: Sequence[bytes], count: int) -> bytes:
 def check_deadline(deadline_s: float) -> float:
     """Return it if it is a valid waiting time."""
     if type(deadline_s) not in (int, float) or not 0 < deadline_s <= DEADLINE_S_MAX:  # also NaN
-        raise Rejected(f"deadline_s: found {deadline_s!r}, expected seconds, above 0 and at most {DEADLINE_S_MAX:g}")
+        raise invalid("deadline_s", f"found {deadline_s!r}, expected seconds, above 0 and at most {DEADLINE_S_MAX:g}")
     return deadline_s
 
 
@@ -256,7 +264,7 @@ def parse_address(address: str) -> tuple[str, int]:
     try:
         return split_address(address)
     except (ValueError, AttributeError) as error:
-        raise Rejected(f"address: found {address!r}, expected host:port, as in 127.0.0.1:7201") from error
+        raise invalid("address", f"found {address!r}, expected host:port, as in 127.0.0.1:7201") from error
 
 
 def check_address(address: str | None) -> str | None:
@@ -268,7 +276,7 @@ def check_address(address: str | None) -> str | None:
 def check_addresses(addresses: Sequence[str]) -> list[str]:
     """Return them in order, without duplicates."""
     if isinstance(addresses, str) or not addresses:
-        raise Rejected(f"addresses: found {addresses!r}, expected a list of at least one host:port")
+        raise invalid("addresses", f"found {addresses!r}, expected a list of at least one host:port")
     for address in addresses:
         parse_address(address)
     return list(dict.fromkeys(addresses))

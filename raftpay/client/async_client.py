@@ -27,9 +27,11 @@ from raftpay.client.arguments import (
     check_deadline,
     encode_ids,
     encode_params,
+    invalid,
     listed,
 )
 from raftpay.client.attempts import carry
+from raftpay.client.changes import PAGE_EVENTS, Tail, async_changes_of
 from raftpay.client.connection import Connections, Patience
 from raftpay.client.creating import Creation, check_known
 from raftpay.client.doubts import Doubts
@@ -48,6 +50,8 @@ from raftpay.ledger import (
     AccountRecord,
     AccountsQuery,
     BalanceRecord,
+    Change,
+    ChangePage,
     CreateAccountResult,
     CreateTransferResult,
     OperatorAction,
@@ -62,6 +66,7 @@ from raftpay.operations import (
     AccountAct,
     Asked,
     BalanceAt,
+    ChangesAfter,
     DigestAt,
     Kind,
     Lookup,
@@ -134,6 +139,7 @@ class _Session:
         self.connections: Final = Connections(patience, client._secure, client._known, client._addresses)
         self.inquiry: Final = Inquiry(self.connections, router)
         self.neighbours: Final = Neighbours(client._zone, self.connections, router)
+        self.tail: Final = Tail(self.connections, router, self.neighbours)
         self.lanes: Final = {
             creation.kind.name: EventLane(creation.kind.operation, self.connections, router, creation.doubts)
             for creation in (client.account_creation, client.transfer_creation)
@@ -153,6 +159,7 @@ class _Session:
         await self.inquiry.close()
         await self.neighbours.close()
         await self.connections.close()
+        await self.tail.close()
 
     def close_soon(self) -> None:
         """Close it from any thread, without waiting."""
@@ -346,6 +353,32 @@ class AsyncClient:
         """Yield all accounts that match the query, in order of creation, page by page."""
         return async_items_of(self.list_accounts, query, how)
 
+    def changes(
+        self, after: str = "start", *, follow: bool = True, limit: int = PAGE_EVENTS, **how: Unpack[How]
+    ) -> AsyncIterator[Change]:
+        """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails.
+
+        after: the `cursor` of the last event that you have handled, "start", or "end" (as of the first iteration).
+        follow: pass False to stop at the end. limit: events per request.
+
+        Raises CursorLost after a restore, and NotCommitted if no node answers within the deadline: call it again with
+        your last cursor.
+        """
+        return async_changes_of(partial(self.changes_page, limit=limit, **how), after, follow=follow)
+
+    async def changes_page(
+        self, after: str = "start", *, wait_s: float = 0.0, limit: int = PAGE_EVENTS, **how: Unpack[How]
+    ) -> ChangePage:
+        """Return the next events after a cursor, "start" or "end". Raises like `changes`.
+
+        wait_s: if there are none yet, wait up to this long for one, in addition to the deadline.
+        """
+        # Waiting makes up for an answer that is a little old.
+        read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
+        deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
+        asked, address = ChangesAfter(after, limit, read=read), check_address(how.get("address"))
+        return await self._open_session().tail.page(asked, wait_s=wait_s, deadline_s=deadline_s, address=address)
+
     async def trial_balance(self, **how: Unpack[How]) -> TrialBalance:
         """Return the totals over all accounts, a line per currency. Debits and credits must be equal."""
         return await self._ask(Operations.trial_balance, Question(), **how)
@@ -416,7 +449,7 @@ class AsyncClient:
         if accounts is ALL_ACCOUNTS:
             accounts = ""
         elif not accounts:
-            raise Rejected(f"accounts: found {accounts!r}, expected the start of account ids; leave it out for all")
+            raise invalid("accounts", f"found {accounts!r}, expected the start of account ids; leave it out for all")
         token = token or new_token(name)
         request = NewAccess(name, role, hashlib.sha256(token.encode()).digest(), accounts)
         _, number = await self._ask(Operations.add_access, request, deadline_s=deadline_s)
@@ -433,14 +466,15 @@ class AsyncClient:
     def _open_session(self) -> _Session:
         session = self._session
         if self._is_closed:
-            raise Rejected(CLOSED)
+            raise Rejected(CLOSED, code="usage")
         if session is not None:
             is_inherited = session.process != os.getpid()
             if not is_inherited and session.loop is asyncio.get_running_loop():
                 return session
             if not is_inherited and not session.loop.is_closed():
                 raise Rejected(
-                    "this client is in use on another event loop: make one for each loop, or use raftpay.Client"
+                    "this client is in use on another event loop: make one for each loop, or use raftpay.Client",
+                    code="usage",
                 )
             for lane in session.lanes.values():
                 lane.doubt_all()

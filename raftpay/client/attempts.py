@@ -98,9 +98,9 @@ async def _attempt(connections: Connections, effort: Effort, make_params: MakePa
         is_copy = not effort.is_aimed and connections.known.is_foreign_copy(connection.epoch)
         if is_copy and not await connections.try_adopt_copy(connection):
             return effort.pass_over(COPY)
-        sent = connection.ask(effort.method, make_params())
+        sent = connection.ask(effort.method, make_params(), effort.wait_s)
     except TokenRefusedError as error:
-        return effort.refused(RpcError("forbidden", str(error)))
+        return effort.refused(RpcError("forbidden", str(error), reason="token"))
     except OSError as error:
         return effort.unreachable(str(error) or type(error).__name__)
     effort.sent()

@@ -59,6 +59,8 @@ class Connection(asyncio.Protocol):
         # Requests without a response. If the caller gave up, they stay until the response comes or the connection
         # closes.
         self._unanswered: dict[int, OnEnding] = {}
+        # Those of them that the node may still hold back, with the timers that make them due.
+        self._held: dict[int, asyncio.TimerHandle] = {}
         # Last time that bytes arrived, or that the oldest pending response became due, on the loop's clock.
         self._heard_at = 0.0
         self._watchdog: asyncio.TimerHandle | None = None
@@ -69,9 +71,10 @@ class Connection(asyncio.Protocol):
         self.epoch = EpochInfo(is_open=False)
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
-    def request(self, method: str, params: Params, on_ending: OnEnding) -> int:
+    def request(self, method: str, params: Params, on_ending: OnEnding, wait_s: float = 0.0) -> int:
         """Send a request and return its number; on_ending is called with its result.
 
+        wait_s: its response is due only after this time.
         Raises ConnectionError if nothing was sent.
         """
         if not self.is_open:
@@ -80,15 +83,26 @@ class Connection(asyncio.Protocol):
             raise ConnectionError(f"{UNANSWERED_MAX} requests are unanswered on this connection")
         self._last_id = self._last_id % MESSAGE_ID_MAX + 1
         data = encode_request(self._last_id, method, params)
-        if not self._unanswered:
-            self._heard_at = self._loop.time()
-            if self._watchdog is None:
-                self._watchdog = self._loop.call_later(self._patience.suspicion_s, self._watch)
+        if wait_s:
+            self._held[self._last_id] = self._loop.call_later(wait_s, self._fall_due, self._last_id)
+        else:
+            self._expect()
         self._unanswered[self._last_id] = on_ending
         self._transport.write(data)
         return self._last_id
 
-    def ask(self, method: str, params: Params) -> asyncio.Future[Ending]:
+    def _expect(self) -> None:
+        """A response is about to be due."""
+        if len(self._unanswered) == len(self._held):
+            self._heard_at = self._loop.time()
+            if self._watchdog is None:
+                self._watchdog = self._loop.call_later(self._patience.suspicion_s, self._watch)
+
+    def _fall_due(self, number: int) -> None:
+        self._expect()
+        del self._held[number]
+
+    def ask(self, method: str, params: Params, wait_s: float = 0.0) -> asyncio.Future[Ending]:
         """Like `request`, for callers that await the result."""
         future: asyncio.Future[Ending] = self._loop.create_future()
 
@@ -97,7 +111,7 @@ class Connection(asyncio.Protocol):
             if not future.done():
                 future.set_result(ending)
 
-        self.request(method, params, on_ending)
+        self.request(method, params, on_ending, wait_s)
         return future
 
     def tell(self, operation: Operation[Asked, Any], asked: Asked) -> None:  # Any: nobody waits for the reply
@@ -162,6 +176,8 @@ class Connection(asyncio.Protocol):
         if self._watchdog is not None:
             self._watchdog.cancel()
             self._watchdog = None
+        while self._held:
+            self._held.popitem()[1].cancel()
         why = self._farewell or (str(error) if error else "the node closed the connection")
         unanswered, self._unanswered = self._unanswered, {}
         for on_ending in unanswered.values():
@@ -178,12 +194,14 @@ class Connection(asyncio.Protocol):
                 self._farewell = f"{message.error.code}: {message.error.message}"
                 return
             raise ProtocolError(f"a node answered request {message.message_id}, which is not open")
+        if message.message_id in self._held:
+            self._held.pop(message.message_id).cancel()
         on_ending(message)
 
     def _watch(self) -> None:
         """Check whether the silence has lasted too long, and schedule the next check."""
         self._watchdog = None
-        if not self._unanswered:
+        if len(self._unanswered) == len(self._held):
             return
         patience = self._patience
         silent_s = self._loop.time() - self._heard_at

@@ -13,6 +13,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
+from copy import copy
 from functools import partial
 from math import inf
 from typing import Any, Final, Generic, TypeVar
@@ -323,7 +324,7 @@ class Lane(ABC, Generic[Share]):
             # At once: another call with one of these ids may wake up before these callers do.
             self._doubts.add(shared.ids())
         for call in shared.calls:
-            call.fail(type(error)(*error.args))
+            call.fail(copy(error))
 
     def _take_apart(self, shared: SharedRequest) -> None:
         """A node rejected the last attempt as a whole: find out whose events it objected to."""

@@ -1,4 +1,4 @@
-"""Learns which nodes stand in the client's own zone: any node knows that from its cluster file.
+"""Learns which nodes stand in the client's own zone, which any node knows from its cluster file, and which follow.
 
 Until the first answer, and if there is no such node, all nodes count as equally near.
 """
@@ -20,17 +20,18 @@ ANSWER_S_MAX: Final = 5.0
 
 
 class Neighbours:
-    """zone: the client's; "" if it has none, and then nobody is asked."""
+    """zone: the client's; "" if it has none. followers: the addresses of those that are as near as the leader."""
 
     def __init__(self, zone: str, connections: Connections, router: Router) -> None:
         self._zone, self._connections, self._router = zone, connections, router
         self._loop = asyncio.get_running_loop()
         self._next_s = float("-inf")
         self._asking: asyncio.Task[None] | None = None
+        self.followers: list[str] = []
 
-    def look(self) -> None:
+    def look(self, *, for_followers: bool = False) -> None:
         """Ask which nodes are near, unless that was done a moment ago. Does not wait for the answer."""
-        if self._zone and self._loop.time() >= self._next_s:
+        if (self._zone or for_followers) and self._loop.time() >= self._next_s:
             self._next_s = self._loop.time() + LOOK_EVERY_S
             self._asking = self._loop.create_task(self._ask())
 
@@ -40,10 +41,13 @@ class Neighbours:
         with contextlib.suppress(ClientError, ProtocolError, TimeoutError):
             async with asyncio.timeout(ANSWER_S_MAX):
                 response = await carry(self._connections, effort, Request)
-            members = decode_value(Operations.members.reply_decoder, response.result).members
+            listed = decode_value(Operations.members.reply_decoder, response.result)
             # One that the others do not reach would be asked in vain, or keep the program waiting.
-            near = [member.client for member in members if member.zone == self._zone and member.connected]
-            self._router.prefer(near)
+            members = [member for member in listed.members if member.connected]
+            near = [member for member in members if self._zone and member.zone == self._zone]
+            self._router.prefer([member.client for member in near])
+            followers = {member.client for member in near or members if member.name != listed.leader}
+            self.followers = [address for address in self._router.others("") if address in followers]
 
     async def close(self) -> None:
         if self._asking is not None:

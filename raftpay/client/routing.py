@@ -20,9 +20,9 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.client.arguments import parse_address
-from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.operations import Kind
-from raftpay.wire.rpc import RpcError
+from raftpay.wire.rpc import RpcError, explained
 
 # Addresses that one client remembers: those it was given, and those that nodes named as the leader's.
 ADDRESSES_MAX: Final = 16
@@ -195,6 +195,8 @@ class Effort:
         self._aimed = aimed
         # The address of the current or the next attempt.
         self.address: str = aimed or (wants_leader and router.leader) or self._any_address()
+        # How long a node may hold back its response.
+        self.wait_s = 0.0
         # An attempt was written and its response is awaited.
         self._is_open = False
         # An attempt succeeded, or ended without a response, or with one that leaves the outcome open.
@@ -272,18 +274,28 @@ class Effort:
             self._problem = f"{self.address}: {error.code}: {message}"
         if error.code == "not_leader":
             self.router.name_leader(error.leader, by=self.address)
+        if error.code == "method_not_found" and self._kind is Kind.QUESTION and not self.is_aimed and not self._pauses:
+            # During an upgrade another node may know it: ask each of them once.
+            return self._elsewhere()
         if then is _Then.NEVER:
             told, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
             self.is_rejected = not is_restored
             if self.may_have_happened:
                 unknown = OutcomeUnknown(told, f"An earlier attempt got no answer and may have happened. {GO_ON}")
                 return GiveUp(unknown) if is_restored else self._give_up()
-            return GiveUp(BooksRestored(told, GO_ON) if is_restored else Rejected(told))
+            return GiveUp(BooksRestored(told, GO_ON) if is_restored else self._rejection(told, explained(error)))
         if self._aimed is not None or (is_uncertain and self._kind is Kind.ACT):
             return self._give_up()
         if then is _Then.SAME_AGAIN:
             return Retry(self._pause(BUSY_PAUSE_S, BUSY_PAUSE_S_MAX))
         return self._elsewhere()
+
+    def _rejection(self, told: str, error: RpcError) -> Rejected:
+        if error.code == "method_not_found":
+            told = f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({told})"
+        # As the caller knows it.
+        field = re.sub("^events", self.method.removeprefix("create_"), error.field)
+        return (CursorLost if error.reason == CursorLost.code else Rejected)(told, code=error.reason, field=field)
 
     def failed_ahead(self, error: RpcError | None) -> None:
         """An attempt that was to follow another request was refused, or lost if there is no error.

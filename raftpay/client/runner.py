@@ -63,10 +63,13 @@ class Runner:
         """Run a call of the async client, and wait for its result or its error."""
         thread_id = real_thread_id()
         if thread_id == self._thread_id:
-            raise Rejected("a finalizer called this client from the client's own thread: make the call elsewhere")
+            raise Rejected(
+                "a finalizer called this client from the client's own thread: make the call elsewhere", code="usage"
+            )
         if _exiting and (thread_id not in _exiting or sys.is_finalizing()):
             raise Rejected(
-                "the interpreter is shutting down: make the call earlier, at the latest in an atexit handler"
+                "the interpreter is shutting down: make the call earlier, at the latest in an atexit handler",
+                code="usage",
             )
         errand = _Errand(call, self._client)
         try:
@@ -114,7 +117,7 @@ class Runner:
         with contextlib.suppress(IndexError):
             while True:
                 if (job := self._inbox.popleft()) is not None:
-                    job.refuse(NotCommitted(problem, SEND_AGAIN) if problem else Rejected(CLOSED))
+                    job.refuse(NotCommitted(problem, SEND_AGAIN) if problem else Rejected(CLOSED, code="usage"))
 
     # ---- in the thread ----------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ those from several tasks do. Nothing is decided here.
 import os
 import weakref
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, cast
@@ -15,6 +15,7 @@ from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, ca
 from raftpay.client.answers import Outcome, Outcomes, ResultKind
 from raftpay.client.arguments import Event, check_deadline
 from raftpay.client.async_client import CLOSED, DEADLINE_S, SILENCE_S_MAX, AsyncClient, How
+from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
 from raftpay.client.creating import Creation
 from raftpay.client.paging import items_of
 from raftpay.client.runner import Call, Runner
@@ -25,6 +26,7 @@ from raftpay.ledger import (
     AccountRecord,
     AccountsQuery,
     BalanceRecord,
+    Change,
     CreateAccountResult,
     CreateTransferResult,
     Transfer,
@@ -44,7 +46,8 @@ def _blocking(
 
     def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
         deadline_s = cast(float | None, options.get("deadline_s"))
-        return client._run(lambda inner: method(inner, *args, **options), deadline_s)
+        wait_s = check_wait(cast(float, options.get("wait_s", 0.0)))
+        return client._run(lambda inner: method(inner, *args, **options), deadline_s, wait_s)
 
     update_wrapper(call, method)
     return call
@@ -149,6 +152,13 @@ class Client:
         """Yield all accounts that match the query, in order of creation, page by page."""
         return items_of(self.list_accounts, query, how)
 
+    def changes(
+        self, after: str = "start", *, follow: bool = True, limit: int = PAGE_EVENTS, **how: Unpack[How]
+    ) -> Iterator[Change]:
+        """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails."""
+        return changes_of(partial(self.changes_page, limit=limit, **how), after, follow=follow)
+
+    changes_page = _blocking(AsyncClient.changes_page)
     operate = _blocking(AsyncClient.operate)
     lookup_accounts = _blocking(AsyncClient.lookup_accounts)
     lookup_transfers = _blocking(AsyncClient.lookup_transfers)
@@ -190,12 +200,12 @@ class Client:
             creation.doubt(events)
             raise
 
-    def _run(self, call: Call[T], deadline_s: float | None) -> T:
+    def _run(self, call: Call[T], deadline_s: float | None, wait_s: float = 0.0) -> T:
         process = os.getpid()
         runner = self._runners.get(process) or self._runners.setdefault(process, Runner(self._client))
         if self._is_closed:
-            raise Rejected(CLOSED)
-        return runner.run(call, check_deadline(self._client._deadline(deadline_s)))
+            raise Rejected(CLOSED, code="usage")
+        return runner.run(call, check_deadline(self._client._deadline(deadline_s)) + wait_s)
 
 
 def _close_own(runners: dict[int, Runner]) -> Runner | None:

@@ -18,7 +18,7 @@ from raftpay.fronts.rpc_calls import Begin, RpcCall, begin_request
 from raftpay.ledger import Access
 from raftpay.log import log_line
 from raftpay.service.callers import LOCAL, NODE, STRANGER, TAKEN_BACK, Caller, current, known_client
-from raftpay.service.calls import FORBIDDEN, OVERLOADED, PROTOCOL, Call
+from raftpay.service.calls import BAD_TOKEN, OVERLOADED, PROTOCOL, Call
 from raftpay.wire.file_limit import callers_max
 from raftpay.wire.repeats import Repeats
 from raftpay.wire.rpc import RpcDecoder, RpcMessage, RpcRequest, encode_error
@@ -305,7 +305,7 @@ class ClientFront:
         for connection in self.connections:
             caller = current(connection.caller, access)
             if not caller.operations and not connection.in_flight:
-                connection.hang_up(FORBIDDEN, f"{caller.name} {TAKEN_BACK}")
+                connection.hang_up(BAD_TOKEN, f"{caller.name} {TAKEN_BACK}")
 
     def connect(self) -> _Connection:
         """The protocol for a client that has just connected."""

@@ -12,6 +12,8 @@ from raftpay.ledger.records import (
     AccountRecord,
     AccountsQuery,
     BalanceRecord,
+    Change,
+    ChangePage,
     CurrencyTotals,
     Page,
     Results,

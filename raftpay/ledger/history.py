@@ -14,7 +14,7 @@ from msgspec import structs
 from raftpay.ledger.books import Books
 from raftpay.ledger.recent import RecentHistory
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import AccountRow, AccountRows, FailedId, RowQuery, SealedHistory
+from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, FailedId, RowQuery, SealedHistory
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import Command, CreateTransfers
 
@@ -39,6 +39,9 @@ class NothingSealed:
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[Movement]]:
         yield from ()
+        return ()
+
+    def balanced_rows(self, first: int, last: int) -> Sequence[BalancedRow]:
         return ()
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
@@ -141,6 +144,11 @@ class History:
             elif rest.limit:
                 found.extend(self._recent.rows(rest))
         return found
+
+    def balanced_rows(self, first: int, last: int) -> Sequence[BalancedRow]:
+        """All rows [first, last), expiries included."""
+        base = min(max(first, self._books.transfers.base), last)
+        return [*self._sealed.balanced_rows(first, base), *self._recent.balanced_rows(base, last)]
 
     def _parts(self, query: RowQuery) -> Iterator[tuple[RowQuery, bool]]:
         """Splits the query at the base, in the order of the answer. Yields each part, and whether it is for the sealed

@@ -101,7 +101,7 @@ class Queries:
 
     def lookup_transfers(self, ids: Sequence[str]) -> Slices[list[TransferRecord | None]]:
         found = yield from self._all.lookup(ids)
-        return [None if movement is None else self._transfer(movement) for movement in found]
+        return [None if movement is None else self.record_of(movement) for movement in found]
 
     def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
         """Those of the ids that a refused transfer has spent."""
@@ -109,7 +109,7 @@ class Queries:
 
     def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
         answer, cursor = yield from self._account_rows(query, with_balances=False)
-        return Page([self._transfer(row.movement) for row in answer.rows], cursor)
+        return Page([self.record_of(row.movement) for row in answer.rows], cursor)
 
     def account_balances(self, query: AccountQuery) -> Slices[Page[BalanceRecord]]:
         answer, cursor = yield from self._account_rows(query, with_balances=True)
@@ -147,7 +147,7 @@ class Queries:
         if len(found) == limit:
             next_row = found[-1].row + (-1 if newest_first else 1)
             rest = next_row if span[0] <= next_row < span[1] else None
-        return Page([self._transfer(row) for row in found], write_cursor(_TRANSFERS, rest, newest_first=newest_first))
+        return Page([self.record_of(row) for row in found], write_cursor(_TRANSFERS, rest, newest_first=newest_first))
 
     def list_accounts(self, query: AccountsQuery) -> Page[AccountRecord]:
         check_limit(query.limit)
@@ -221,7 +221,7 @@ class Queries:
         row = yield from self._all.last_account_row(account, time)
         return transfers.first_number if row is None else row.movement.row + 1
 
-    def _transfer(self, movement: Movement) -> TransferRecord:
+    def record_of(self, movement: Movement) -> TransferRecord:
         accounts, pendings = self._books.accounts, self._books.pendings
         return TransferRecord(
             id=movement.id,

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from raftpay.ledger.books import Books
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import AccountRow, AccountRows, Balances, RowQuery
+from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, Balances, RowQuery
 from raftpay.ledger.transfers import EXPIRY, Block
 
 _NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
@@ -36,6 +36,26 @@ class RecentHistory:
             if self._is_wanted(query, block, offset):
                 found.append(block.movement(offset))
         return found
+
+    def balanced_rows(self, first: int, last: int) -> list[BalancedRow]:
+        # Backwards, because near the end most accounts can start from their current balances.
+        found: list[BalancedRow] = []
+        known: dict[int, Balances] = {}
+        for block, offset in self._books.transfers.places(reversed(range(first, last))):
+            row, (pending, posted) = block.movement(offset), block.change(offset)
+            debit = known.get(row.debit) or self._balances_after(row.debit, row.row)
+            credit = known.get(row.credit) or self._balances_after(row.credit, row.row)
+            known[row.debit] = debit[0] - pending, debit[1] - posted, debit[2], debit[3]
+            known[row.credit] = credit[0], credit[1], credit[2] - pending, credit[3] - posted
+            found.append(BalancedRow(row, debit, credit))
+        return found[::-1]
+
+    def _balances_after(self, account: int, row: int) -> Balances:
+        rows = self._books.histories.rows[account]
+        if rows[-1] != row:
+            return self._books.histories.balances_at(account, [bisect_left(rows, row)])[0]
+        dp, d, cp, c = self._books.accounts.balance_columns()
+        return dp[account], d[account], cp[account], c[account]
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> AccountRows:
         rows = self._books.histories.rows[account]

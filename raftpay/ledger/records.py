@@ -150,6 +150,49 @@ class Page(Struct, Generic[Item], frozen=True):
     cursor: str = ""
 
 
+class Change(Struct, frozen=True, omit_defaults=True, gc=False):
+    """One event of the ledger. It is the same on every node, and never changes.
+
+    sequence: 1 for the ledger's first event, then without a gap.
+    cursor: pass it as `after` to continue with the next event.
+    kind: one of the following. Skip those that you do not know: later releases may add some.
+        `account.opened`: `account` as it was opened.
+        `account.frozen`, `account.unfrozen`, `account.limit_set`: `account_id`, and the new `overdraft_limit`.
+        `transfer.made`, `transfer.reversed`, `hold.placed`, `hold.posted`, `hold.voided`: the new `transfer`.
+        `hold.expired`: `transfer` is the hold.
+        `admin.acted`: `act` says what was done to access, members or epochs.
+    time: nanoseconds since the epoch. Imported events have their own times, so order events by `sequence`.
+    by: the name in the caller's token or certificate; "" without TLS, for expiries, and where it was not recorded.
+    balances: by account id, right after the event, for each account that it opened or moved.
+    is_linked: the next event belongs to the same chain or transaction.
+    """
+
+    sequence: int
+    cursor: str
+    kind: str
+    time: int
+    by: str = ""
+    transfer: TransferRecord | None = None
+    balances: dict[str, BalanceRecord] = {}
+    is_linked: bool = False
+    account_id: str = ""
+    account: AccountRecord | None = None
+    overdraft_limit: int | None = None
+    act: str = ""
+
+
+class ChangePage(Struct, frozen=True):
+    """Consecutive events. A page never ends inside a chain or transaction, so it may hold more than the limit.
+
+    cursor: where to continue. It is never empty, and may move although there are no items.
+    is_end: there were no further events.
+    """
+
+    items: list[Change]
+    cursor: str
+    is_end: bool
+
+
 class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
     """Asks for the transfers of one account, or for its balances after each of them.
 

@@ -71,6 +71,14 @@ class AccountRow(Struct, frozen=True, gc=False):
     balances: Balances
 
 
+class BalancedRow(Struct, frozen=True, gc=False):
+    """A row, and the balances of its debit and its credit account right after it."""
+
+    movement: Movement
+    debit: Balances
+    credit: Balances
+
+
 class AccountRows(Struct, frozen=True):
     """An answer about one account.
 
@@ -113,6 +121,9 @@ class SealedHistory(Protocol):
         """The matching rows. The ledger never asks for a range of more than some ten thousand rows. currencies: of all
         accounts, by row.
         """
+
+    def balanced_rows(self, first: int, last: int) -> Sequence[BalancedRow]:
+        """All rows [first, last), expiries included. The ledger asks for a few hundred at most."""
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         """The matching rows of one account, scanning at most looked_at_max of its rows in [first, last). If

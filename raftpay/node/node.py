@@ -172,6 +172,7 @@ class Node:
 
     async def close(self) -> None:
         """Close at once: requests in flight are answered as unknown. The journal keeps everything acknowledged."""
+        self.service.tails.close()
         await self.service.reads.close()
         self.service.group_commit.abandon()
         await self.front.stop()

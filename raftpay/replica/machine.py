@@ -72,7 +72,7 @@ class Machine:
 
     archive: has the rows that the ledger no longer keeps in memory; None if it keeps them all.
     epoch: of the books. While they are closed, commands are not carried out.
-    on_applied: called after each command.
+    on_applied: each is called after each command.
     on_sample: called after the first command in each second of the ledger's time, and so after the same entries on all
         nodes, with the entry's index, a digest of part of the ledger, and how many such digests cover all of it.
     """
@@ -80,7 +80,7 @@ class Machine:
     def __init__(self, ledger: Ledger, archive: Archive | None = None) -> None:
         self._ledger, self._archive = ledger, archive
         self.epoch = _FIRST_EPOCH
-        self.on_applied: Callable[[], None] | None = None
+        self.on_applied: list[Callable[[], None]] = []
         self.on_sample: Callable[[int, int, int], None] | None = None
         # The latest samples, by the index of their entries; in a standby that of the log that it follows.
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
@@ -119,8 +119,8 @@ class Machine:
             sample, epoch = self._ledger.sample(), self.epoch
             self.samples.append((index if epoch.is_open or epoch.heir else epoch.index, sample))
             self.on_sample(index, sample, self._ledger.sample_turns)
-        if self.on_applied is not None:
-            self.on_applied()
+        for tell in self.on_applied:
+            tell()
         return results
 
     def _decode(self, index: int, payload: bytes) -> "Command | TransferCommand":

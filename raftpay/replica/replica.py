@@ -117,7 +117,7 @@ class Replica:
         self.archive.on_repaired = self.scrubbing.note_repaired_in_use
         self.machine.on_sample = raft.notes.books.sampled
         self.sealing = Sealing(self.ledger, self.archive, self.background, loop.time)
-        self.machine.on_applied = self.sealing.look
+        self.machine.on_applied.append(self.sealing.look)
         assert raft.snapshots is not None
         self.sealing.on_dropped = raft.snapshots.note_shrunk
 

@@ -31,6 +31,9 @@ FORBIDDEN: Final = "forbidden"
 RESTORED: Final = "restored"
 METHOD_NOT_FOUND: Final = "method_not_found"
 PROTOCOL: Final = "protocol"
+# The same, with a reason of their own (wire/rpc.py, encode_error).
+BAD_TOKEN: Final = f"{FORBIDDEN}/token"
+UNSUPPORTED: Final = f"{INVALID}/unsupported"
 # It may have happened, or still may.
 UNKNOWN: Final = "unknown"
 

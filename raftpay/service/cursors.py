@@ -4,6 +4,7 @@ reader who continued there would miss what has been entered since.
 
 from msgspec.structs import replace
 
+from raftpay.errors import CursorLost
 from raftpay.ledger import Page
 from raftpay.operations import OfAccount, OfAccounts, OfTransfers, Request
 
@@ -12,14 +13,14 @@ _LINEAGE_END = "."
 
 
 def read_cursor(asked: Request, lineage: int) -> Request:
-    """The request with the ledger's own cursor. Raises ValueError for a cursor from before the books lost rows."""
+    """The request with the ledger's own cursor. Raises CursorLost for a cursor from before the books lost rows."""
     if not isinstance(asked, OfAccount | OfAccounts | OfTransfers) or not asked.query.cursor:
         return asked
     found, _, cursor = asked.query.cursor.rpartition(_LINEAGE_END)
     if found != _named(lineage):
-        raise ValueError(
-            f"cursor: {asked.query.cursor!r} belongs to another timeline: the ledger was restored, so rows may be "
-            f"missing. {BEGIN_AGAIN}"
+        raise CursorLost(
+            f"query.cursor: {asked.query.cursor!r} belongs to another timeline: the ledger was restored, so rows may "
+            f"be missing. {BEGIN_AGAIN}"
         )
     return replace(asked, query=replace(asked.query, cursor=cursor))
 

@@ -80,6 +80,7 @@ _USED: Final[dict[Operation[Any, Any], Callable[[Any], Iterable[str]]]] = {  # A
     Operations.operate: lambda request: [request.account_id],
     Operations.lookup_accounts: lambda request: request.ids,
     Operations.lookup_transfers: lambda _: (),  # see only_theirs
+    Operations.changes: lambda _: (),  # ledger/changes.py leaves out the rest
     Operations.account_transfers: lambda request: [request.query.account_id],
     Operations.account_balances: lambda request: [request.query.account_id],
     Operations.balance_at: lambda request: [request.account_id],

@@ -10,13 +10,14 @@ from time import gmtime, strftime
 from typing import Any, Final
 
 from raftpay.config import ClusterConfig
-from raftpay.errors import ClosedBooksError, NotLeaderError, ProtocolError
-from raftpay.operations import DigestAt, Lookup, Operation, Operations, Question, Read, Request, Token
+from raftpay.errors import ClosedBooksError, NotCommitted, NotLeaderError, ProtocolError, Rejected
+from raftpay.ledger import ChangePage, Ledger
+from raftpay.operations import ChangesAfter, DigestAt, Lookup, Operation, Operations, Question, Read, Request, Token
 from raftpay.replica.replica import Replica
 from raftpay.service.acts import Acts
 from raftpay.service.answers import ANSWERS, Answer
-from raftpay.service.callers import TAKEN_BACK, bearer, current
-from raftpay.service.calls import FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, Refusals
+from raftpay.service.callers import STRANGER, TAKEN_BACK, bearer, current
+from raftpay.service.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, Refusals
 from raftpay.service.cursors import read_cursor, with_lineage
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.limited_writes import LimitedWrites
@@ -25,6 +26,7 @@ from raftpay.service.overview import Overview
 from raftpay.service.own_accounts import complaint_about, only_theirs, refusal
 from raftpay.service.protection import Protection
 from raftpay.service.reads import LinearizableReads
+from raftpay.service.tails import Tails, changes_after, timeline_of
 
 # Only the leader takes these.
 _LEADERS: Final = {
@@ -45,6 +47,7 @@ class Service:
         self._refusals = Refusals(name, self.overview.client_address, lambda: raft.waits_for)
         self.group_commit = GroupCommit(config, replica, self._refusals, protection.fence)
         self.reads = LinearizableReads(raft, self._refusals, config.limits)
+        self.tails = Tails(replica, config.limits, self._changes)
         self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals, protection=protection)
         writes = LimitedWrites(config, replica, self.group_commit, self.reads)
         # Any: each handler takes the request type of its row.
@@ -53,6 +56,7 @@ class Service:
             Operations.create_accounts: writes.create_accounts,
             Operations.create_transfers: writes.create_transfers,
             **{operation: partial(self._question, answer) for operation, answer in ANSWERS.items()},
+            Operations.changes: self.tails.submit,
             Operations.state_digest: self._state_digest,
             Operations.status: lambda call, _: call.answer(self.overview.status(self.group_commit.refusal)),
             Operations.members: lambda call, _: call.answer(self.overview.members()),
@@ -70,7 +74,8 @@ class Service:
         caller = current(call.caller, self._ledger.access)
         if operation not in caller.operations:
             role = f"may not call {operation.name}: that requires the role {operation.role.value}"
-            call.refuse(FORBIDDEN, f"{caller.name} {role if caller.operations else TAKEN_BACK}")
+            code = FORBIDDEN if caller.operations and caller is not STRANGER else BAD_TOKEN
+            call.refuse(code, f"{caller.name} {role if caller.operations else TAKEN_BACK}")
             return
         try:
             if operation in _LEADERS:
@@ -105,7 +110,7 @@ class Service:
             call.outlet.identify(caller)
             call.answer(caller.name)
         elif self._raft.is_ready:
-            call.refuse(FORBIDDEN, "the token is unknown, or was revoked: ask an admin for another one")
+            call.refuse(BAD_TOKEN, "the token is unknown, or was revoked: ask an admin for another one")
         else:
             call.refuse(UNAVAILABLE, "this node does not know the token, perhaps not yet; ask another one")
 
@@ -142,7 +147,7 @@ class Service:
             return
         caller = current(call.caller, self._ledger.access)
         if not caller.operations:
-            call.refuse(FORBIDDEN, f"{call.caller.name} {TAKEN_BACK}")
+            call.refuse(BAD_TOKEN, f"{call.caller.name} {TAKEN_BACK}")
             return
         if call.outlet.is_full:
             call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
@@ -152,13 +157,26 @@ class Service:
             reply = answer(self._ledger, self._raft.applied_index, read_cursor(asked, lineage))
             if isinstance(reply, Generator):
                 reply = yield from reply
+        except Rejected as error:
+            call.refuse(f"{INVALID}/{error.code}", str(error))
+        except NotCommitted as error:
+            call.refuse(UNAVAILABLE, str(error))
         except ValueError as error:
             # The ledger's complaint about a value out of range; it names the field.
             call.refuse(INVALID, f"query.{error}")
         else:
             if caller.accounts:
                 reply = only_theirs(reply, caller.accounts)
-            call.answer(with_lineage(reply, lineage), size_bytes_max=self._config.limits.message_bytes_max)
+            # A chain cannot be split, and refusing its page would end the stream for good.
+            size_bytes_max = None if isinstance(reply, ChangePage) else self._config.limits.message_bytes_max
+            call.answer(with_lineage(reply, lineage), size_bytes_max=size_bytes_max)
+
+    def _changes(self, call: Call, asked: ChangesAfter) -> None:
+        def answer(ledger: Ledger, _: int, asked: ChangesAfter) -> object:
+            timeline = timeline_of(self._machine.epoch, self._raft.founding_id)
+            return changes_after(ledger, asked, timeline, current(call.caller, ledger.access).accounts)
+
+        self._question(answer, call, asked)
 
     def _state_digest(self, call: Call, asked: DigestAt) -> None:
         applied = self._raft.applied_index

@@ -11,6 +11,7 @@ Rules: 1. Any bytes give messages or ProtocolError, and memory stays proportiona
    to a follower, or refused by the ledger, would be lost without a word.
 """
 
+import re
 from collections.abc import Sequence
 from typing import Annotated, Final, TypeVar
 
@@ -34,6 +35,14 @@ _NOTIFICATION_START: Final = 0x93
 _LONG_HEADER_BYTES: Final = {0xDC: 3, 0xDD: 5}
 # A node that requires certificates replies with this to clients without TLS.
 _TLS_ALERT: Final = 0x15
+_FIELD: Final = re.compile(r"([a-z_][\w.\[\]]*): ")
+_REASONS: Final = {
+    "invalid": "state",
+    "too_large": "limit",
+    "forbidden": "role",
+    "restored": "restored",
+    "method_not_found": "unsupported",
+}
 
 # An array: of values that msgpack knows, as a Struct, or already encoded.
 Params = Sequence[object] | Struct | Raw
@@ -55,11 +64,14 @@ class RpcError(Struct, frozen=True):
     code: one of the protocol's words ("not_leader", "unknown", "invalid" …).
     message: a sentence for people.
     leader: with not_leader, the leader's client address ("host:port"), if known.
+    reason, field: `code` and `field` of errors.Rejected, if it will never succeed; "" from nodes of older releases.
     """
 
     code: str
     message: str = ""
     leader: str | None = None
+    reason: str = ""
+    field: str = ""
 
 
 class RpcResponse(Struct, array_like=True, tag=1, frozen=True):
@@ -202,8 +214,21 @@ def encode_response(message_id: int, result: object) -> bytes:
 
 
 def encode_error(message_id: int, code: str, message: str, *, leader: str | None = None) -> bytes:
-    """Return the bytes of a response with an error. leader: "host:port", only with not_leader."""
-    return _ENCODER.encode((1, message_id, RpcError(code, message, leader), None))
+    """Return the bytes of a response with an error. leader: "host:port", only with not_leader.
+
+    code: followed by "/" and the reason, if that is not the usual one. Older clients know only the code, and would
+        take a new one for an unknown outcome.
+    message: that of an invalid request begins with the field at fault, if there is one.
+    """
+    code, _, reason = code.partition("/")
+    return _ENCODER.encode((1, message_id, explained(RpcError(code, message, leader, reason)), None))
+
+
+def explained(error: RpcError) -> RpcError:
+    """The error with the reason and the field that follow from its code and message."""
+    place = _FIELD.match(error.message) if error.code == "invalid" else None
+    reason = error.reason or ("field" if place else _REASONS.get(error.code, ""))
+    return msgspec.structs.replace(error, reason=reason, field=error.field or (place[1] if place else ""))
 
 
 def decode_value(decoder: msgspec.msgpack.Decoder[T], data: Raw | bytes | memoryview) -> T:

@@ -6,7 +6,7 @@ from operator import eq
 from typing import TypeVar
 
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import AccountRow, AccountRows, Balances, FailedId, RowQuery, SegmentRows
+from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, Balances, FailedId, RowQuery, SegmentRows
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, POST, VOID, balance_change
 
@@ -92,6 +92,13 @@ class SealedInMemory:
         span = self.movements[query.first - self.first : query.last - self.first]
         found = [movement for movement in ordered(span, query) if self._is_wanted(movement, query)]
         return found[: query.limit]
+
+    def balanced_rows(self, first: int, last: int) -> list[BalancedRow]:
+        def after(account: int, movement: Movement) -> Balances:
+            return next(row.balances for row in self.histories[account] if row.movement is movement)
+
+        span = self.movements[first - self.first : last - self.first]
+        return [BalancedRow(row, after(row.debit, row), after(row.credit, row)) for row in span]
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         yield

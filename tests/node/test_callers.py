@@ -21,6 +21,7 @@ READING = WATCHING | {
     "query_transfers",
     "list_accounts",
     "trial_balance",
+    "changes",
 }
 MAY = {
     Role.MONITOR: WATCHING,

@@ -61,7 +61,7 @@ REFUSALS = [
         RpcError("unknown", "entry 7 was sent"),
     ),
     (DiskFullError("no room"), RpcError("disk_full", "the disk of n1 is full, nothing was written: no room")),
-    (ProtocolError("events: found none"), RpcError("invalid", "events: found none")),
+    (ProtocolError("events: found none"), RpcError("invalid", "events: found none", None, "field", "events")),
 ]
 
 

@@ -44,6 +44,8 @@ class Reference:
             return " or ".join(map(self.word, parts))
         if origin is list:
             return f"[{self.word(parts[0])} …]"
+        if origin is dict:
+            return f"{{{self.word(parts[0])}: {self.word(parts[1])} …}}"
         if origin is tuple:
             return f"[{', '.join(map(self.word, parts))}]"
         if isinstance(kind, type) and issubclass(kind, Enum):

@@ -67,4 +67,6 @@ def test_payers_ask_every_question_about_the_books() -> None:
         asyncio.run(questions.draw()(Recorder()))
 
     # Admins ask for the access list (acts.py).
-    assert asked | {"list_access"} == {name for name, operation in OPERATIONS.items() if operation.is_about_books}
+    assert asked | {"list_access", "changes"} == {
+        name for name, operation in OPERATIONS.items() if operation.is_about_books
+    }

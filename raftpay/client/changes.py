@@ -1,0 +1,131 @@
+"""Reads the ledger's events for both clients: page by page, from a follower, waiting at the end.
+
+A long wait is a series of short ones on the node, so that a node that was cut off is soon noticed. Callers that wait at
+the same cursor share one request, so a thousand of them cost the node as much as one.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from copy import copy
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.client.arguments import DEADLINE_S_MAX, encode_params, invalid
+from raftpay.client.attempts import carry
+from raftpay.client.connection import Connections
+from raftpay.client.neighbours import Neighbours
+from raftpay.client.routing import Effort, Router
+from raftpay.errors import ClientError, ProtocolError
+from raftpay.ledger import Change, ChangePage
+from raftpay.operations import ChangesAfter, Kind, Operations
+from raftpay.wire.rpc import decode_value
+
+PAGE_EVENTS: Final = 1000
+WAIT_S_MAX: Final = 2.0
+# A reader that has reached the end asks again no sooner than this, so a busy ledger gives it pages and not single
+# events. The longer pause is for a token that saw none of them.
+PAUSE_S: Final = 0.02
+EMPTY_PAUSE_S: Final = 0.1
+# Of each call of the iterators.
+_FOLLOW_S: Final = 60.0
+
+
+def check_wait(wait_s: float) -> float:
+    if type(wait_s) not in (int, float) or not 0 <= wait_s <= DEADLINE_S_MAX:  # also NaN
+        raise invalid("wait_s", f"found {wait_s!r}, expected seconds, 0 to {DEADLINE_S_MAX:g}")
+    return wait_s
+
+
+def changes_of(fetch: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[Change]:
+    while True:
+        page = fetch(after, wait_s=_FOLLOW_S if follow else 0.0)
+        yield from page.items
+        if page.is_end and not follow:
+            return
+        after = page.cursor
+
+
+async def async_changes_of(
+    fetch: Callable[..., Awaitable[ChangePage]], after: str, *, follow: bool
+) -> AsyncIterator[Change]:
+    while True:
+        page = await fetch(after, wait_s=_FOLLOW_S if follow else 0.0)
+        for change in page.items:
+            yield change
+        if page.is_end and not follow:
+            return
+        after = page.cursor
+
+
+class Tail:
+    """A client's requests for events, on one event loop."""
+
+    def __init__(self, connections: Connections, router: Router, neighbours: Neighbours) -> None:
+        self._connections, self._router, self._neighbours = connections, router, neighbours
+        self._loop = asyncio.get_running_loop()
+        # The node that answered last. Another one may be behind it.
+        self._source = ""
+        # The last cursor that was at the end, and when to ask about it.
+        self._end = "", 0.0
+        # Waiting requests, by all that distinguishes them.
+        self._waiting: dict[object, asyncio.Task[ChangePage | ClientError]] = {}
+
+    async def close(self) -> None:
+        """After the connections, whose end the requests notice."""
+        await asyncio.gather(*self._waiting.values(), return_exceptions=True)
+
+    async def page(self, asked: ChangesAfter, *, wait_s: float, deadline_s: float, address: str | None) -> ChangePage:
+        """The next events; none only at the end of the wait. Raises ClientError."""
+        encode_params(Operations.changes, asked)
+        end_s = self._loop.time() + check_wait(wait_s)
+        while True:
+            left_s = end_s - self._loop.time()
+            # "end" means the moment of this very call.
+            if left_s > 0 and asked.after != "end":
+                page = await self._wait(replace(asked, wait_s=min(left_s, WAIT_S_MAX)), deadline_s, address)
+            else:
+                page = await self._ask(asked, deadline_s, address)
+            if isinstance(page, ClientError):
+                raise copy(page)
+            if page.items or self._loop.time() >= end_s:
+                return replace(page, items=list(page.items))
+            asked = replace(asked, after=page.cursor)
+
+    async def _wait(self, asked: ChangesAfter, deadline_s: float, address: str | None) -> ChangePage | ClientError:
+        # Only waits that are about equally long are shared, so none ends much too late.
+        key = replace(asked, wait_s=round(asked.wait_s, 1)), deadline_s, address
+        task = self._waiting.get(key)
+        if task is None or task.done():
+            task = self._waiting[key] = self._loop.create_task(self._ask(asked, deadline_s, address))
+            task.add_done_callback(lambda done: self._waiting.get(key) is done and self._waiting.pop(key))
+        return await asyncio.shield(task)
+
+    async def _ask(self, asked: ChangesAfter, deadline_s: float, address: str | None) -> ChangePage | ClientError:
+        if asked.wait_s and asked.after == self._end[0]:
+            await asyncio.sleep(min(asked.wait_s, self._end[1] - self._loop.time()))
+        effort = Effort(Operations.changes.name, Kind.QUESTION, self._router, wants_leader=False, aimed=address)
+        effort.address = first = address or self._choose() or effort.address
+        effort.wait_s = asked.wait_s
+        try:
+            async with asyncio.timeout(deadline_s + asked.wait_s):
+                response = await carry(self._connections, effort, lambda: asked)
+            page = decode_value(Operations.changes.reply_decoder, response.result)
+        except TimeoutError:
+            return effort.out_of_time(deadline_s)
+        except ProtocolError as error:
+            return effort.not_understood(f"the answer cannot be read: {error}")
+        except ClientError as error:
+            return error
+        finally:
+            if effort.address != first and first in self._neighbours.followers:
+                self._neighbours.followers.remove(first)
+        self._source = self._source if address else effort.address
+        if page.is_end and page.cursor != asked.after:
+            self._end = page.cursor, self._loop.time() + (PAUSE_S if page.items else EMPTY_PAUSE_S)
+        return page
+
+    def _choose(self) -> str:
+        self._neighbours.look(for_followers=True)
+        followers = self._neighbours.followers
+        return self._router.dice.choice(followers) if followers and self._source not in followers else self._source
