@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+import uvloop
 
 import raftpay
 from raftpay import Account, AsyncClient, Transfer, TransferFlag, native
-from raftpay.drills.bench.loads import run_load
-from raftpay.local.cluster import LocalCluster
+from raftpay.ops.local import LocalCluster
 
 DEADLINE_S: Final = 120.0
 # Nodes that together use less of a core have finished sealing and taking snapshots.
@@ -81,7 +81,7 @@ def reply(value: object) -> None:
 def main() -> None:
     with LocalCluster(sys.argv[1]) as cluster:
         cluster.wait_ready(timeout_s=DEADLINE_S)
-        run_load(open_accounts(cluster.addresses, pickle.load(sys.stdin.buffer)))
+        uvloop.run(open_accounts(cluster.addresses, pickle.load(sys.stdin.buffer)))
         reply((Path(raftpay.__file__).parents[1], native.IS_COMPILED))
         while turn := pickle.load(sys.stdin.buffer):
             encoded, tasks, untimed, rest_s = turn
@@ -89,7 +89,7 @@ def main() -> None:
             gc.collect()
             gc.freeze()
             before_s, own_s = nodes_s(cluster), time.process_time()
-            seconds, numbers = run_load(send(cluster.addresses, calls, tasks, untimed))
+            seconds, numbers = uvloop.run(send(cluster.addresses, calls, tasks, untimed))
             own_s = time.process_time() - own_s
             del calls
             time.sleep(rest_s)
