@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from raftpay.errors import LeadershipLostError, RaftError, StorageError, WireError
+from raftpay.raft.determinism import now
 from raftpay.raft.engine import FOLLOWER, Engine
 from raftpay.storage.journal import Journal, SyncJob
 
@@ -29,11 +30,14 @@ SyncsOf = Callable[[asyncio.AbstractEventLoop, Callable[[SyncJob, StorageError |
 
 class Driver:
     """failure: completes when the engine has stopped itself, with the reason. on_tick: called after each of its
-    ticks.
+    ticks. on_fsync: called with the seconds that each fsync took.
     """
 
-    def __init__(self, engine: Engine, journal: Journal, on_tick: Callable[[], None]) -> None:
-        self._engine, self._journal, self._on_tick = engine, journal, on_tick
+    def __init__(
+        self, engine: Engine, journal: Journal, on_tick: Callable[[], None], on_fsync: Callable[[float], None]
+    ) -> None:
+        self._engine, self._journal, self._on_tick, self._on_fsync = engine, journal, on_tick, on_fsync
+        self._sync_begun_s = 0.0
         self._loop = asyncio.get_running_loop()
         self.failure: asyncio.Future[Exception] = self._loop.create_future()
         self._syncs: Syncs | None = None
@@ -123,7 +127,13 @@ class Driver:
         job = self._journal.begin_sync()
         if job is not None:
             self._is_syncing = self._is_acknowledging = True
+            self._sync_begun_s = now()
             self._syncs.submit(job)
+
+    @property
+    def syncing_s(self) -> float:
+        """How long the running fsync has taken so far; 0 if none is running."""
+        return now() - self._sync_begun_s if self._is_syncing else 0.0
 
     def _sync_done(self, job: SyncJob, error: StorageError | None) -> None:
         self._is_syncing = False
@@ -134,6 +144,7 @@ class Driver:
 
     def _synced(self, job: SyncJob) -> None:
         self._journal.complete_sync(job)
+        self._on_fsync(job.took_s)
         self.sync()
         self._is_acknowledging = False
         self._engine.synced()

@@ -87,6 +87,7 @@ class Membership:
             log.getCurrentTerm(),
             log.journal.last_index,
             self.promises.of(receiver),
+            knows_pings=True,
         )
 
     def met(self, hello: Hello) -> bool:

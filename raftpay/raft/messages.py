@@ -12,13 +12,15 @@ from msgspec import Meta, Struct
 from raftpay.errors import ProtocolError
 from raftpay.wire.frames import Lane
 
-# Incremented when a message changes its meaning; peers with another version are refused at the hello.
+# Incremented when a message changes its meaning; peers with another version are refused at the hello. A field
+# may be added at the end with a default, since older releases skip it.
 PROTOCOL_VERSION: Final = 4
 
 
 # Terms and rounds start at 0, indexes at 1.
 Count = Annotated[int, Meta(ge=0)]
 Index = Annotated[int, Meta(ge=1)]
+Measure = Annotated[float, Meta(ge=0)]
 
 
 class Promise(Struct, frozen=True, array_like=True):
@@ -35,7 +37,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     address: where to dial the sender. incarnation: of its data directory. is_fresh: the directory is empty.
     members_index: of the sender's configuration, 0 for none. command_version: the newest that it can apply.
     founding_id: of the founding that its data directory belongs to, 0 for none yet. term, last_index: on its disk.
-    known: what the sender knows of the receiver (promises.py).
+    known: what the sender knows of the receiver (promises.py). knows_pings: False in releases that cannot decode one.
     """
 
     version: int
@@ -51,6 +53,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     term: Count
     last_index: Count
     known: Promise = Promise(0, 0, 0)
+    knows_pings: bool = False
 
 
 class HelloReply(Struct, frozen=True, array_like=True, tag=2):
@@ -165,6 +168,45 @@ class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):
     note: FollowerNote = FollowerNote()
 
 
+class Link(Struct, frozen=True, array_like=True, gc=False):
+    """The round trip to a peer (vitals.py).
+
+    round_trip_s: the shortest recent one, which spent no time in either process. usual_s: the best that it has been.
+    answer_s: three in four recent ones took no longer, with resent packets and the time in both processes.
+    """
+
+    round_trip_s: Measure
+    usual_s: Measure
+    answer_s: Measure
+
+
+class Vitals(Struct, frozen=True, array_like=True):
+    """How well a node ran in the last second (vitals.py).
+
+    late_s: the mean delay of its timer. stalled: the share of the time for which its loop was late although the process
+    used no processor. busy: the share of a processor that it used. fsync_s: the median, 0 if
+    unknown. links: to the peers that answer.
+    """
+
+    late_s: Measure = 0.0
+    stalled: Measure = 0.0
+    busy: Measure = 0.0
+    fsync_s: Measure = 0.0
+    sent_bytes_s: Count = 0
+    links: dict[str, Link] = {}
+
+
+class Ping(Struct, frozen=True, array_like=True, tag=20):
+    """From any node to any other whose hello allows it. sent_us: by the sender's clock; the pong returns it."""
+
+    sent_us: Count
+    vitals: Vitals
+
+
+class Pong(Struct, frozen=True, array_like=True, tag=21):
+    sent_us: Count
+
+
 class TimeoutNow(Struct, frozen=True, array_like=True, tag=9):
     """Raft thesis 3.10: the leader asks its successor to stand for election at once."""
 
@@ -254,6 +296,8 @@ Message = (
     | AppendReply
     | Heartbeat
     | HeartbeatReply
+    | Ping
+    | Pong
     | TimeoutNow
     | ReadIndex
     | ReadIndexReply

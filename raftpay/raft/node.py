@@ -26,12 +26,13 @@ from raftpay.raft.files import FILE_MESSAGES, Files
 from raftpay.raft.handover import Handover
 from raftpay.raft.log import RaftLog
 from raftpay.raft.members import Members
-from raftpay.raft.messages import Hello, Message
+from raftpay.raft.messages import HeartbeatReply, Hello, Message, Ping, Pong
 from raftpay.raft.notes import Notes
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.snapshots import Snapshots
 from raftpay.raft.state_machine import Applying, SnapshotOptions, SnapshotParts
 from raftpay.raft.transport import Links, PeerEvents, PeerTransport, version_problem
+from raftpay.raft.vitals import Monitor
 from raftpay.storage.background import SyncThread
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
@@ -57,12 +58,15 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class RaftParts:
-    """What a node uses of its machine. The simulator has its own. clock_ns: the wall clock."""
+    """What a node uses of its machine. The simulator has its own. clock_ns: the wall clock. cpu_s: the
+    processor time of the process.
+    """
 
     links: Callable[[RaftOptions, PeerEvents], Links] = PeerTransport
     syncs: SyncsOf = SyncThread
     rng: random.Random = field(default_factory=random.Random)
     clock_ns: Callable[[], int] = time.time_ns
+    cpu_s: Callable[[], float] = time.process_time
 
 
 class RaftNode:
@@ -71,6 +75,7 @@ class RaftNode:
     snapshots: None to keep the whole log.
 
     failure: completes when the engine has stopped itself, with the reason. snapshots, files: of this node.
+    vitals: how well this node and its peers run.
     on_role_change: called on the loop with "leader", "follower" or "candidate".
     """
 
@@ -124,7 +129,14 @@ class RaftNode:
             clock_ns=self._parts.clock_ns,
         )
         self.pace = self._engine.pace
-        self._driver = Driver(self._engine, journal, self._ticked)
+        self.vitals = Monitor(
+            options.heartbeat_s / 4,
+            cpu_s=self._parts.cpu_s,
+            sent_bytes=lambda: self._transport.sent_bytes,
+            pinged=self._pinged,
+            send=self._transport.send,
+        )
+        self._driver = Driver(self._engine, journal, self._ticked, self.vitals.fsyncs.add)
         self.failure = self._driver.failure
         self._hint: asyncio.TimerHandle | None = None
         self._greeting: asyncio.Handle | None = None
@@ -148,6 +160,7 @@ class RaftNode:
         """Listen, dial the peers, start ticking. Raises ConfigError if the peer port is not available."""
         self._transport.set_peers(self.addresses())
         await self._transport.start()
+        self.vitals.start()
         self._driver.start(self._parts.syncs)
         self._hint = self._loop.call_later(HINT_FIRST_S, self._tell_waiting)
 
@@ -218,6 +231,15 @@ class RaftNode:
     def sent_bytes(self) -> int:
         """To all peers, since the start."""
         return self._transport.sent_bytes
+
+    @property
+    def syncing_s(self) -> float:
+        """How long the running fsync of the journal has taken so far; 0 if none is running."""
+        return self._driver.syncing_s
+
+    def retransmits(self) -> dict[str, int]:
+        """How many TCP segments were sent again on the present connection to each peer, if the system tells."""
+        return self._transport.retransmits()
 
     @property
     def has_quorum(self) -> bool:
@@ -401,10 +423,23 @@ class RaftNode:
     def _received(self, peer: str, message: Message) -> None:
         if isinstance(message, FILE_MESSAGES):
             self._driver.act(self.files.received, peer, message)
+        elif isinstance(message, (Ping, Pong)):
+            self._driver.act(self.vitals.received, peer, message)
         else:
+            if isinstance(message, HeartbeatReply) and message.sent_us and self._leads_in(message.term):
+                self.vitals.round_trips[peer].add(now() - message.sent_us / 1e6)
             self._driver.act(self._engine.receive, peer, message)
 
+    def _leads_in(self, term: int) -> bool:
+        return self._engine.role == engine_room.LEADER and self._engine.term == term
+
+    def _pinged(self) -> list[str]:
+        membership = self._engine.membership
+        heard = (name for name in membership.others if name in membership.heard)
+        return [name for name in heard if membership.hellos[name].knows_pings]
+
     def _ticked(self) -> None:
+        self.vitals.tick()
         self._handover.tick()
         self.files.tick()
 

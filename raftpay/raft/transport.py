@@ -196,6 +196,10 @@ class _Connection(asyncio.Protocol):
         if self.transport is not None:
             self.transport.abort()
 
+    def retransmits(self) -> int:
+        assert self._send_buffer is not None
+        return self._send_buffer.retransmits()
+
     def describe(self) -> str:
         if self.peer is not None:
             return self.peer
@@ -325,6 +329,8 @@ class Links(Protocol):
 
     def refusal(self) -> str: ...
 
+    def retransmits(self) -> dict[str, int]: ...
+
 
 class PeerTransport:
     """All connections between one node and its peers."""
@@ -372,6 +378,9 @@ class PeerTransport:
     def outgoing(self) -> dict[str, _Connection]:
         """The connections that this node speaks on, by peer."""
         return {peer: dialler.connection for peer, (dialler, _) in self._diallers.items() if dialler.connection}
+
+    def retransmits(self) -> dict[str, int]:
+        return {peer: each.retransmits() for peer, each in self.outgoing().items() if not each.is_closed}
 
     def _dial(self) -> None:
         wanted = self._guests | self._peers

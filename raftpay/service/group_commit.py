@@ -308,6 +308,8 @@ class GroupCommit:
         error = future.exception()
         if error is None:
             self._spread(batch, future.result())
+            if batch:
+                self._raft.vitals.commits.add(self._loop.time() - batch[0].deadline + self._limits.request_timeout_s)
         else:
             assert isinstance(error, Exception), "raft answers with one of its own errors"
             self._refuse(batch, error)

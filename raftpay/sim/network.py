@@ -100,6 +100,9 @@ class SimLinks:
     def refusal(self) -> str:
         return next((link.refusal for link in self._host.links.values() if link.refusal), "")
 
+    def retransmits(self) -> dict[str, int]:
+        return {}
+
     async def stop(self) -> None:
         """Nothing to close: the connections end with the simulated node's life."""
 

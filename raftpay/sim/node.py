@@ -13,7 +13,7 @@ from typing import Final
 from raftpay.archive.plain_store import PlainStore
 from raftpay.errors import CorruptionError, DiskFullError, StorageError, WrongBooksError
 from raftpay.node.node import Node, NodeParts
-from raftpay.raft.messages import AppendEntries, AppendReply, FileFetch, Heartbeat, HeartbeatReply, Message
+from raftpay.raft.messages import AppendEntries, AppendReply, FileFetch, Heartbeat, HeartbeatReply, Message, Ping, Pong
 from raftpay.raft.node import RaftParts
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.transport import PeerEvents
@@ -43,7 +43,7 @@ DAMAGE_STOPS_MAX: Final = 3
 # So that a fault often strikes while an entry is in flight.
 SYNC_S: Final = (0.0002, 0.03)
 # The vast majority of messages; only the invariants check them.
-_MOST: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply)
+_MOST: Final = (Heartbeat, HeartbeatReply, AppendEntries, AppendReply, Ping, Pong)
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,6 +213,7 @@ class SimNode:
             syncs=lambda _loop, done: SimSyncs(self._host(life), lambda: self.sync_s, done),
             rng=random.Random(self.rng.getrandbits(64)),
             clock_ns=self._wall_clock_ns,
+            cpu_s=lambda: 0.0,
         )
         life.replica.join(options, parts)
         life.raft = raft = life.replica.raft

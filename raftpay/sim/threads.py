@@ -40,7 +40,7 @@ class SimSyncs:
 
     def submit(self, job: SyncJob) -> None:
         rng = self._host.rng
-        lasts_s = rng.uniform(*self._lasts_s())
+        job.took_s = lasts_s = rng.uniform(*self._lasts_s())
         # Data written after that moment is not on disk when the fsync ends.
         synced_s = rng.random() * lasts_s
         self._host.schedule.after(synced_s, self._run, job, lasts_s - synced_s)

@@ -7,6 +7,7 @@ fast as they go, one after the other; scrubbing in small pieces between them, at
 import asyncio
 import queue
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, Protocol
@@ -140,10 +141,12 @@ class SyncThread:
     def _run(self) -> None:
         while (job := self._jobs.get()) is not None:
             error: StorageError | None = None
+            begun_s = time.monotonic()
             try:
                 job.run()
             except StorageError as failure:
                 error = failure
+            job.took_s = time.monotonic() - begun_s
             self._loop.call_soon_threadsafe(self._done, job, error)
 
 

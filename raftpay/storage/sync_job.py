@@ -33,10 +33,10 @@ class SyncJob:
     """The fsyncs that make entries up to `index` durable.
 
     index: lowered by the journal if it is truncated below meanwhile. segments: those to sync. is_linking: whether their
-        folder is synced too. is_done: whether `run` succeeded.
+        folder is synced too. is_done: whether `run` succeeded. took_s: set by whoever runs it.
     """
 
-    __slots__ = ("_disk", "_gate", "index", "is_done", "is_linking", "segments")
+    __slots__ = ("_disk", "_gate", "index", "is_done", "is_linking", "segments", "took_s")
 
     def __init__(self, disk: Disk, gate: SyncGate, index: int, segments: Sequence[JournalSegment]) -> None:
         self._disk = disk
@@ -45,6 +45,7 @@ class SyncJob:
         self.segments = segments
         self.is_linking = not all(map(_is_linked, segments))
         self.is_done = False
+        self.took_s = 0.0
 
     def run(self) -> None:
         """Do the fsyncs, in any thread. Raises StorageError, as `Journal.complete_sync` will afterwards."""

@@ -30,6 +30,8 @@ UNSENT_BYTES_MAX: Final = 8 * 1024 * 1024
 # Length of struct tcp_info (linux/tcp.h) up to tcpi_delivery_rate, a u64 of bytes per second, and that field's offset.
 _TCP_INFO_BYTES: Final = 168
 _DELIVERY_RATE: Final = 160
+# The offset of tcpi_total_retrans, a u32.
+_TOTAL_RETRANS: Final = 100
 # TCP options that not every system has; None where it is missing. macOS calls the first TCP_KEEPALIVE.
 _TCP_KEEPIDLE: Final[int | None] = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
 _TCP_USER_TIMEOUT: Final[int | None] = getattr(socket, "TCP_USER_TIMEOUT", None)
@@ -180,6 +182,14 @@ class SendBuffer:
         (rate_bytes_s,) = struct.unpack_from("=Q", info, _DELIVERY_RATE)
         unsent = min(max(UNSENT_BYTES_MIN, int(rate_bytes_s * UNSENT_S)), UNSENT_BYTES_MAX)
         _tune(self._socket, _TCP_NOTSENT_LOWAT, unsent)
+
+    def retransmits(self) -> int:
+        """How many segments the kernel has sent again; 0 if it does not tell, or the connection has just ended."""
+        if self._socket is not None and _TCP_INFO is not None:
+            with suppress(OSError, struct.error):
+                info = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_BYTES)
+                return int(struct.unpack_from("=I", info, _TOTAL_RETRANS)[0])
+        return 0
 
 
 def _tune(connection: socket.socket, option: int | None, value: int) -> None:

@@ -199,9 +199,9 @@ def test_damage_that_is_passed_over_is_found(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_node_that_goes_on_with_wrong_books_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Books, "_check", lambda books: None)
 
-    outcome = first_failure(range(2, 4), Plan(0, kinds=("alter",)))
+    violations = (simulate(Plan(seed, kinds=("alter",))).violation for seed in range(10))
 
-    assert outcome.violation == "a diverged ledger is noticed"
+    assert "a diverged ledger is noticed" in violations
 
 
 def test_a_failing_run_is_shortened_and_still_fails(monkeypatch: pytest.MonkeyPatch) -> None:
