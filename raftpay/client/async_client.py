@@ -5,11 +5,9 @@ in sync_client.py runs this one on its own loop.
 """
 
 import asyncio
-import contextlib
 import hashlib
 import os
 import random
-import weakref
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -31,18 +29,16 @@ from raftpay.client.arguments import (
     listed,
 )
 from raftpay.client.attempts import carry
-from raftpay.client.changes import PAGE_EVENTS, Tail, async_changes_of
-from raftpay.client.connection import Connections, Patience
+from raftpay.client.changes import PAGE_EVENTS, async_changes_of
 from raftpay.client.creating import Creation, check_known
 from raftpay.client.doubts import Doubts
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
-from raftpay.client.inquiry import Inquiry
 from raftpay.client.lanes import EventLane
 from raftpay.client.ledgers import KnownLedger
 from raftpay.client.lookups import LOOKUP_LANES_MAX, SHARED_BYTES_MAX, LookupLane
-from raftpay.client.neighbours import Neighbours
 from raftpay.client.paging import async_items_of
 from raftpay.client.routing import Effort, Router
+from raftpay.client.session import Session
 from raftpay.errors import ConfigError, ProtocolError, Rejected
 from raftpay.ledger import (
     Account,
@@ -97,9 +93,6 @@ from raftpay.wire.tls import call_any_node
 
 DEADLINE_S: Final = 10.0
 SILENCE_S_MAX: Final = 3.0
-# A follower takes about as long to notice that its leader is gone.
-SUSPICION_S: Final = 0.4
-QUESTIONS_IN_FLIGHT_MAX: Final = 64
 CLOSED: Final = "this client is closed: make a new one"
 
 
@@ -123,64 +116,6 @@ class How(Aim, total=False):
     """
 
     read: Read
-
-
-class _Session:
-    """A client's state on one event loop in one process: connections, and a lane for each kind of event.
-
-    The loop keeps it alive, so it must not refer to the client, or a dropped client would never be collected.
-    """
-
-    def __init__(self, client: "AsyncClient") -> None:
-        self.loop: Final = asyncio.get_running_loop()
-        self.process: Final = os.getpid()
-        router = client._router
-        patience = Patience(client._silence_s_max, SUSPICION_S, on_silence=lambda silent: self.inquiry.begin(silent))
-        self.connections: Final = Connections(patience, client._secure, client._known, client._addresses)
-        self.inquiry: Final = Inquiry(self.connections, router)
-        self.neighbours: Final = Neighbours(client._zone, self.connections, router)
-        self.tail: Final = Tail(self.connections, router, self.neighbours)
-        self.lanes: Final = {
-            creation.kind.name: EventLane(creation.kind.operation, self.connections, router, creation.doubts)
-            for creation in (client.account_creation, client.transfer_creation)
-        }
-        # By method and `read`.
-        self.lookups: Final[dict[tuple[str, Read], LookupLane]] = {}
-        self.questions: Final = asyncio.Semaphore(QUESTIONS_IN_FLIGHT_MAX)
-        # Weakly: finalizers are global, and would keep the loop and all that it refers to.
-        self.finalizer: Final = weakref.finalize(client, _close_soon, weakref.ref(self))
-        self.finalizer.atexit = False
-
-    async def close(self) -> None:
-        for lane in self.lanes.values():
-            await lane.close()
-        for lookups in list(self.lookups.values()):
-            await lookups.close()
-        await self.inquiry.close()
-        await self.neighbours.close()
-        await self.connections.close()
-        await self.tail.close()
-
-    def close_soon(self) -> None:
-        """Close it from any thread, without waiting."""
-
-        def begin() -> None:
-            self._closing = self.loop.create_task(self.close())
-
-        if self.process != os.getpid():
-            _inherited.append(self)
-            return
-        with contextlib.suppress(RuntimeError):  # the loop is closed
-            self.loop.call_soon_threadsafe(begin)
-
-
-def _close_soon(reference: weakref.ref[_Session]) -> None:
-    if (session := reference()) is not None:
-        session.close_soon()
-
-
-# Sessions of a parent process. Freeing them would take the parent's sockets out of the epoll instance that both share.
-_inherited: Final[list[_Session]] = []
 
 
 class AsyncClient:
@@ -236,7 +171,7 @@ class AsyncClient:
         # Acts (method and parameters) that were sent and may have happened.
         self._doubts: Final = Doubts()
         # Created by the first call, which also ties the client to its event loop.
-        self._session: _Session | None = None
+        self._session: Session | None = None
         self._is_closed = False
 
     async def __aenter__(self) -> Self:
@@ -463,7 +398,7 @@ class AsyncClient:
         """Revoke a name's access for good, by token and by certificate. Open connections lose it at once."""
         await self._ask(Operations.remove_access, OldAccess(name), deadline_s=deadline_s)
 
-    def _open_session(self) -> _Session:
+    def _open_session(self) -> Session:
         session = self._session
         if self._is_closed:
             raise Rejected(CLOSED, code="usage")
@@ -480,7 +415,7 @@ class AsyncClient:
                 lane.doubt_all()
             session.finalizer()
             self._router = self._router.afresh()
-        self._session = _Session(self)
+        self._session = Session(self)
         return self._session
 
     async def _disconnect(self) -> None:

@@ -1,0 +1,74 @@
+"""The replies about backups, restores and standbys."""
+
+from msgspec import Struct
+
+
+class ShippingInfo(Struct, frozen=True):
+    """The continuous backup. is_shipping: whether it is this node's task at present.
+
+    behind_s: how long ago the backup could restore everything that the node had applied.
+    problem: why it is stalled, or "".
+    has_caught_up: False if that has not been so since the node started; behind_s then counts from its start.
+    damage: a damaged object that this node has found there and cannot replace, or "".
+    """
+
+    is_shipping: bool
+    behind_s: float
+    problem: str
+    has_caught_up: bool = True
+    damage: str = ""
+
+
+class EpochInfo(Struct, frozen=True):
+    """The ledger between two recoveries. number: grows by one with each restore.
+
+    is_open: whether it takes writes. time: of the last event that was restored, 0 if the ledger began empty.
+    lineage: changes whenever payments may have been lost, 0 at first. is_ended: another cluster has taken over.
+    origin_id: the bootstrap id of the cluster that it was restored from; 0 if it began empty, or an older release
+        answers.
+    is_copy: it is a test copy (`restore --copy`), and payments made in it are not real.
+    """
+
+    number: int = 1
+    is_open: bool = True
+    time: int = 0
+    lineage: int = 0
+    is_ended: bool = False
+    origin_id: int = 0
+    is_copy: bool = False
+
+
+class Predecessor(Struct, frozen=True, kw_only=True):
+    """The cluster that opening a restored ledger closes for good. founding_id: its bootstrap id.
+
+    nodes: their peer addresses by name, if its backup names them. time: of its last backup, 0 if there is none.
+    is_fenced: whether it watches this backup target; if not, opening cannot stop it.
+    """
+
+    founding_id: int
+    nodes: dict[str, str]
+    time: int
+    is_fenced: bool
+
+
+class Opening(Struct, frozen=True):
+    """What opening the ledger will do. due_count: how many pending transfers expire at once; due: the ids of the first
+    thousand, the earliest first. predecessor: None for a copy, or without a backup target.
+    """
+
+    epoch: EpochInfo
+    due_count: int
+    due: list[str]
+    predecessor: Predecessor | None = None
+
+
+class FollowingInfo(Struct, frozen=True):
+    """A standby. source: the backup that it follows. index: the last entry of that log in its books.
+
+    time: when that was backed up, 0 if unknown: only the leader knows. problem: why it stands still, or "".
+    """
+
+    source: str
+    index: int
+    time: int
+    problem: str
