@@ -30,6 +30,7 @@ from raftpay.client.arguments import (
 )
 from raftpay.client.attempts import carry
 from raftpay.client.changes import PAGE_EVENTS, async_changes_of
+from raftpay.client.connection import Connections
 from raftpay.client.creating import Creation, check_known
 from raftpay.client.doubts import Doubts
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
@@ -415,7 +416,14 @@ class AsyncClient:
                 lane.doubt_all()
             session.finalizer()
             self._router = self._router.afresh()
-        self._session = Session(self)
+        self._session = Session(
+            self,
+            self._router,
+            partial(Connections, secure=self._secure, known=self._known, given=self._addresses),
+            silence_s_max=self._silence_s_max,
+            zone=self._zone,
+            creations=(self.account_creation, self.transfer_creation),
+        )
         return self._session
 
     async def _disconnect(self) -> None:

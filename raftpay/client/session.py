@@ -4,20 +4,20 @@ import asyncio
 import contextlib
 import os
 import weakref
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterable
+from typing import Any, Final
 
 from raftpay.client.changes import Tail
 from raftpay.client.connection import Connections, Patience
+from raftpay.client.creating import Creation
 from raftpay.client.inquiry import Inquiry
 from raftpay.client.lanes import EventLane
 from raftpay.client.lookups import LookupLane
 from raftpay.client.neighbours import Neighbours
+from raftpay.client.routing import Router
 from raftpay.operations import (
     Read,
 )
-
-if TYPE_CHECKING:
-    from raftpay.client.async_client import AsyncClient
 
 # A follower takes about as long to notice that its leader is gone.
 SUSPICION_S: Final = 0.4
@@ -30,18 +30,26 @@ class Session:
     The loop keeps it alive, so it must not refer to the client, or a dropped client would never be collected.
     """
 
-    def __init__(self, client: "AsyncClient") -> None:
+    def __init__(
+        self,
+        client: object,
+        router: Router,
+        connect: Callable[[Patience], Connections],
+        *,
+        silence_s_max: float,
+        zone: str,
+        creations: Iterable[Creation[Any, Any]],  # Any: differs between the kinds of events
+    ) -> None:
         self.loop: Final = asyncio.get_running_loop()
         self.process: Final = os.getpid()
-        router = client._router
-        patience = Patience(client._silence_s_max, SUSPICION_S, on_silence=lambda silent: self.inquiry.begin(silent))
-        self.connections: Final = Connections(patience, client._secure, client._known, client._addresses)
+        patience = Patience(silence_s_max, SUSPICION_S, on_silence=lambda silent: self.inquiry.begin(silent))
+        self.connections: Final = connect(patience)
         self.inquiry: Final = Inquiry(self.connections, router)
-        self.neighbours: Final = Neighbours(client._zone, self.connections, router)
+        self.neighbours: Final = Neighbours(zone, self.connections, router)
         self.tail: Final = Tail(self.connections, router, self.neighbours)
         self.lanes: Final = {
             creation.kind.name: EventLane(creation.kind.operation, self.connections, router, creation.doubts)
-            for creation in (client.account_creation, client.transfer_creation)
+            for creation in creations
         }
         # By method and `read`.
         self.lookups: Final[dict[tuple[str, Read], LookupLane]] = {}
