@@ -15,9 +15,9 @@ if TYPE_CHECKING:
         BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, RaftpayError, Rejected,
     )
     from raftpay.ledger import (
-        Account, AccountFlag, AccountQuery, AccountRecord, AccountsQuery, BalanceRecord, Change, ChangePage,
-        CreateAccountResult, CreateTransferResult, CurrencyTotals, OperatorAction, OperatorResult, Page, ResultClass,
-        Transfer, TransferFlag, TransferQuery, TransferRecord,
+        Account, AccountBalances, AccountFlag, AccountQuery, AccountRecord, AccountsQuery, BalanceRecord, Change,
+        ChangePage, Condition, CreateAccountResult, CreateTransferResult, CurrencyTotals, MovedLeg, OperatorAction,
+        OperatorResult, Page, ResultClass, Transaction, Transfer, TransferFlag, TransferQuery, TransferRecord,
     )
     from raftpay.payments.decimals import to_decimal, to_minor
     from raftpay.payments.money import AmountError
@@ -25,12 +25,48 @@ if TYPE_CHECKING:
 __version__ = "0.2.0"
 
 __all__ = [
-    "Account", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AmountError", "AsyncClient",
-    "BalanceRecord", "BooksRestored", "Change", "ChangePage", "Client", "ClientError", "CreateAccountResult",
-    "CreateTransferResult", "CurrencyTotals", "CursorLost", "NodeStatus", "NotCommitted", "OperatorAction",
-    "OperatorResult", "Outcome", "OutcomeUnknown", "Outcomes", "Page", "RaftpayError", "Rejected", "ResultClass",
-    "StateDigest", "Transfer", "TransferFlag", "TransferQuery", "TransferRecord", "TrialBalance", "__version__",
-    "new_id", "to_decimal", "to_minor",
+    "Account",
+    "AccountBalances",
+    "AccountFlag",
+    "AccountQuery",
+    "AccountRecord",
+    "AccountsQuery",
+    "AmountError",
+    "AsyncClient",
+    "BalanceRecord",
+    "BooksRestored",
+    "Change",
+    "ChangePage",
+    "Client",
+    "ClientError",
+    "Condition",
+    "CreateAccountResult",
+    "CreateTransferResult",
+    "CurrencyTotals",
+    "CursorLost",
+    "MovedLeg",
+    "NodeStatus",
+    "NotCommitted",
+    "OperatorAction",
+    "OperatorResult",
+    "Outcome",
+    "OutcomeUnknown",
+    "Outcomes",
+    "Page",
+    "RaftpayError",
+    "Rejected",
+    "ResultClass",
+    "StateDigest",
+    "Transaction",
+    "Transfer",
+    "TransferFlag",
+    "TransferQuery",
+    "TransferRecord",
+    "TrialBalance",
+    "__version__",
+    "new_id",
+    "to_decimal",
+    "to_minor",
 ]
 
 _ROOMS: Final = {

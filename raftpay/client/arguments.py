@@ -23,6 +23,7 @@ from raftpay.ledger import (
     AccountFlag,
     Transfer,
     TransferFlag,
+    logged,
 )
 from raftpay.ledger.logged import scan_transfers
 from raftpay.operations import Asked, Lookup, Operation, Operations
@@ -170,7 +171,7 @@ def _encode_checked(kind: EventKind[Event, Any], events: Sequence[Event], first:
     A chain that is left open would take in the next caller's events. An import is all of a request, or none.
     """
     try:
-        encoded = _ENCODER.encode(events)
+        encoded = logged.encode_events(events)
         count, all_flags, last_flags = scan_transfers(encoded) if kind.struct is Transfer else (0, 0, 0)
         if not count:
             # A struct does not check its values when built. Decoding what will be sent does, with the server's own

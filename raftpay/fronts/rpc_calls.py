@@ -12,9 +12,9 @@ import msgspec
 from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.ledger.types import Unsigned
-from raftpay.operations import OPERATIONS, Operation, Operations
+from raftpay.operations import OPERATIONS, Operation
 from raftpay.service.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, Outlet
-from raftpay.service.requests import CheckedRequest, check_create_accounts, check_create_transfers, word_complaint
+from raftpay.service.requests import EVENT_CHECKS, CheckedRequest, word_complaint
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
 
 # Service.begin. Any: each operation has its own types.
@@ -70,10 +70,8 @@ def begin_request(begin: Begin, call: RpcCall, request: RpcRequest) -> None:
     operation = OPERATIONS.get(request.method)
     if operation is None:
         call.refuse(METHOD_NOT_FOUND, f"there is no method {request.method!r}; there are {', '.join(OPERATIONS)}")
-    elif operation is Operations.create_transfers:
-        begin(call, operation, partial(_read_events, request.params, check_create_transfers))
-    elif operation is Operations.create_accounts:
-        begin(call, operation, partial(_read_events, request.params, check_create_accounts))
+    elif operation in EVENT_CHECKS:
+        begin(call, operation, partial(_read_events, request.params, EVENT_CHECKS[operation]))
     else:
         begin(call, operation, partial(_read, operation, request.params))
 

@@ -6,6 +6,7 @@ Other packages may use only the names exported here. `Ledger` is loaded on first
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raftpay.ledger.receipts import AccountBalances, MovedLeg, Receipt, Refusal
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
     AccountQuery,
@@ -35,6 +36,8 @@ from raftpay.ledger.types import (
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
     ID_LENGTH_MAX,
+    LEGS_MAX,
+    LOCAL_CALLER,
     REFERENCE_LENGTH_MAX,
     TIME_MAX,
     Access,
@@ -42,13 +45,17 @@ from raftpay.ledger.types import (
     AccountFlag,
     Act,
     Command,
+    Condition,
     CreateAccounts,
+    CreateTransactions,
     CreateTransfers,
     Operate,
     OperatorAction,
     Request,
+    Transaction,
     Transfer,
     TransferFlag,
+    UpdateAccount,
 )
 
 if TYPE_CHECKING:

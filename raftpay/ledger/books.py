@@ -12,6 +12,7 @@ from raftpay.ledger.accounts import CLOSED, Accounts
 from raftpay.ledger.histories import Histories
 from raftpay.ledger.movements import Movements
 from raftpay.ledger.pendings import EXPIRED, EXPIRIES_PER_COMMAND_MAX, POSTED, VOIDED, Pendings
+from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import Movement
 from raftpay.ledger.totals import Totals
 from raftpay.ledger.transfers import EXPIRY, KINDS, NO_LINK, PENDING, POST, REVERSAL, VOID, balance_change
@@ -57,10 +58,11 @@ class Books:
             self.accounts.take_back()
             self.histories.take_back_account()
 
-    def record_failure(self, transfer_id: str) -> None:
+    def record_failure(self, transfer_id: str, refusal: Refusal = NO_REFUSAL) -> None:
         if transfer_id not in self.failed_ids:
             self.failed_ids[transfer_id] = None
             self.transfers.open.failed.append(transfer_id)
+            self.transfers.open.refusals.append(refusal)
 
     def enter(
         self,

@@ -26,7 +26,7 @@ from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import AMOUNT_MAX, COMMAND_VERSION, TIME_MAX, Transfer, TransferFlag
 
 CREATED: Final = CreateTransferResult.CREATED
-_KNOWN_FLAGS: Final = sum(TransferFlag)
+_KNOWN_FLAGS: Final = sum(TransferFlag) - int(TransferFlag.MAKER_ONLY)
 _BALANCING_DEBIT: Final = int(TransferFlag.BALANCING_DEBIT)
 _BALANCING_CREDIT: Final = int(TransferFlag.BALANCING_CREDIT)
 _BALANCING: Final = _BALANCING_DEBIT | _BALANCING_CREDIT

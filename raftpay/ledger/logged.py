@@ -4,18 +4,24 @@ Most commands only create transfers. Where compiled code is available, such a co
 (`TransferCommand`): only its rare transfers are ever decoded.
 """
 
+from collections.abc import Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from raftpay import native
-from raftpay.ledger.types import Command, CreateTransfers, Transfer
+from raftpay.ledger.types import Account, Command, CreateTransfers, Transfer
 
 if TYPE_CHECKING:
     from raftpay.native.applying import TransferCommand
 
 _decoder: Final = msgspec.msgpack.Decoder(Command)
 _decode_transfers: Final = msgspec.msgpack.Decoder(list[Transfer]).decode
+_encode: Final = msgspec.msgpack.Encoder().encode
+_OLDER_FIELDS: Final = {kind: attrgetter(*kind.__struct_fields__[:-1]) for kind in (Account, Transfer)}
+# No flag of a transfer: `scan_transfers` adds it if one has metadata.
+HAS_METADATA: Final = 1 << 16
 
 
 def read_command(payload: bytes) -> "Command | TransferCommand":
@@ -33,6 +39,15 @@ def try_compile(request: CreateTransfers, time: int) -> "TransferCommand | None"
     except (OverflowError, UnicodeEncodeError):
         return None
     return native.applying.TransferCommand.read(payload, _decode_transfers)
+
+
+def encode_events(events: Sequence[Account | Transfer]) -> bytes:
+    """Events of one kind as a msgpack array. Those without metadata lack that field, which an older leader rejects."""
+    is_transfers = bool(events) and isinstance(events[0], Transfer)
+    if is_transfers and native.IS_COMPILED and (encoded := native.applying.without_no_metadata(_encode(events))):
+        return encoded
+    fields = _OLDER_FIELDS[Transfer if is_transfers else Account]
+    return _encode([fields(event) if event.metadata in (None, {}) else event for event in events])
 
 
 def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:

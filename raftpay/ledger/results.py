@@ -1,8 +1,8 @@
 """The ledger's answers: one number per event, with a name, a class and a sentence that says what the caller should do.
 
 Results are data, never exceptions. The order of an enum is the order of the checks: an event gets the first one that
-fails. The numbers are the wire format: a released number never changes its meaning, new results get new numbers. No
-rule lives here: the ledger decides, clients and fronts show the sentences.
+fails. The numbers are the wire format: a released number never changes its meaning. New results get new numbers, and
+are checked after the older ones of their kind. No rule lives here: the ledger decides, clients show the sentences.
 """
 
 from enum import Enum, IntEnum
@@ -23,6 +23,9 @@ class ResultClass(Enum):
 OK, DEFINITE, STATE = ResultClass.OK, ResultClass.DEFINITE, ResultClass.STATE
 # NOOR and ARDT are return and cancellation reasons. The status reason RF01 means a reference that is not unique.
 _NO_STATUS_REASONS = ("NOOR", "ARDT", "RF01")
+_METADATA_LIMITS = (
+    "Give at most 16 pairs of metadata, with keys of 1 to 40 characters and values of up to 255, and 8 KiB in all."
+)
 
 
 class Result(IntEnum):
@@ -109,6 +112,9 @@ class CreateAccountResult(Result):
         "Give an overdraft_limit from 0 to 2^63-1, and one above 0 only with DEBITS_MUST_NOT_EXCEED_CREDITS.")
     IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS = 21, DEFINITE, "DT01", (
         "Import accounts in the order of their timestamps, each later than the last account created.")
+    EXISTS_WITH_DIFFERENT_METADATA = 22, DEFINITE, "AM05", (
+        "The account was opened with different metadata: change it with update_account, or use another id.")
+    METADATA_INVALID = 23, DEFINITE, None, _METADATA_LIMITS
 
 
 def _taken(difference: str) -> str:
@@ -116,7 +122,7 @@ def _taken(difference: str) -> str:
 
 
 class CreateTransferResult(Result):
-    """What became of a request to move money, descending precedence."""
+    """What became of a transfer or a transaction, in order of precedence."""
 
     CREATED = 0, OK, None, "Done: the transfer is in the ledger and will stay there."
     LINKED_EVENT_FAILED = 1, DEFINITE, None, (
@@ -250,10 +256,39 @@ class CreateTransferResult(Result):
         "The debit account has insufficient funds: fund it or send less, under a new id.")
     EXCEEDS_DEBITS = 68, STATE, "AM14", (
         "The credit account may not be credited beyond its debits: send less, under a new id.")
+    EXISTS_WITH_DIFFERENT_METADATA = 69, DEFINITE, "AM05", (
+        "The id was used with different metadata: look it up, and use a new id if you mean another payment.")
+    METADATA_INVALID = 70, DEFINITE, None, _METADATA_LIMITS
+    MAKER_ONLY_TRANSFER_MUST_BE_PENDING = 71, DEFINITE, None, "Add PENDING to MAKER_ONLY: it applies only to holds."
+    TARGET_NOT_PERMITTED = 72, STATE, "AG01", (
+        "The target is MAKER_ONLY, or not for your token to post, void or reverse: let its maker do it, under a new "
+        "id.")
+    # Only for transactions.
+    ID_BELONGS_TO_A_TRANSFER = 73, DEFINITE, "AM05", (
+        "A transfer, or a leg of another transaction, has this id: look it up, and use a new id if you mean another "
+        "payment.")
+    EXISTS_WITH_DIFFERENT_LEGS = 74, DEFINITE, "AM05", (
+        "The id belongs to a transaction with different legs: look it up, and use a new id if you mean another one.")
+    EXISTS_WITH_DIFFERENT_CONDITIONS = 75, DEFINITE, "AM05", (
+        "The id belongs to a transaction with different conditions: look it up, and use a new id if you mean another "
+        "one.")
+    LEGS_INVALID = 76, DEFINITE, None, (
+        "Give 1 to 256 legs that are neither LINKED nor IMPORTED, or no legs and the id of a transaction in "
+        "`reverses`.")
+    LEG_ID_TAKEN = 77, DEFINITE, "AM05", (
+        "The id of the leg is in use, or was refused before: look it up, and use new ids if you mean another payment.")
+    REVERSED_TRANSACTION_NOT_FOUND = 78, STATE, "NOOR", (
+        "The transaction to reverse does not exist: correct `reverses`, then use a new id.")
+    CONDITION_INVALID = 79, DEFINITE, None, (
+        "Give at most 16 conditions, each with an account id and a balance_min, a balance_max or both, in that order.")
+    CONDITION_ACCOUNT_NOT_FOUND = 80, STATE, "AC01", (
+        "The account of the condition does not exist: create it or correct it, then use a new id.")
+    CONDITION_NOT_MET = 81, STATE, "AM14", (
+        "After the legs, a balance would be outside the bounds of its condition: try again later under a new id.")
 
 
 class OperatorResult(Result):
-    """What became of an operator's action."""
+    """What became of a change to an account."""
 
     DONE = 0, OK, None, "Done: the account is as asked."
     ACCOUNT_NOT_FOUND = 1, STATE, "AC01", "The account does not exist: correct the id."
@@ -261,6 +296,7 @@ class OperatorResult(Result):
         "Give an overdraft_limit from 0 to 2^63-1, to an account with DEBITS_MUST_NOT_EXCEED_CREDITS.")
     OVERDRAFT_LIMIT_BELOW_USE = 3, STATE, "AM14", (
         "The account is overdrawn by more than that: give a higher overdraft_limit, or fund the account first.")
+    METADATA_INVALID = 4, DEFINITE, None, _METADATA_LIMITS
 
 
 class AccessResult(Result):

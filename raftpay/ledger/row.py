@@ -50,19 +50,22 @@ class Column(Struct, frozen=True):
 
 
 class Movement(Struct, frozen=True, array_like=True, gc=False):
-    """One row of the ledger: a transfer, or the expiry of a pending one. Never changes.
+    """One row of the ledger: a transfer, the expiry of a pending one, or a note (notes.py). Never changes.
 
     row: its number.
     id: "" for an expiry.
     debit, credit: account rows.
     amount: minor units; for a void or an expiry, what was released.
     timestamp: nanoseconds. Ascends from row to row, except for some imports (see Movements.is_overtaken).
-    flags: as sent (bits of TransferFlag), or only EXPIRY.
+    flags: as sent (bits of TransferFlag), or only EXPIRY, or only NOTE.
     link: for a PENDING row its slot, the number under which Pendings knows it; for a row with a target the target's
         row; otherwise NO_LINK.
     target_id, target_amount: id and amount of the transfer that was posted, voided, reversed or has expired; "" and 0
         if there is none. A post, void or expiry takes the target's amount off the pending balances.
     timeout_s: for a PENDING row, 0 means never; 0 for all others.
+    caller: the name of whoever asked for it; "" for an expiry.
+    metadata: as metadata.text_of writes it.
+    transaction_id: of a leg.
     """
 
     row: int
@@ -78,6 +81,9 @@ class Movement(Struct, frozen=True, array_like=True, gc=False):
     target_id: Annotated[str, Column("target_ids", TEXT, is_digested=False, is_sealed=False)]
     target_amount: Annotated[int, Column("target_amounts", INT64, is_digested=False)]
     timeout_s: Annotated[int, Column("timeouts", INT64)]
+    caller: Annotated[str, Column("callers", TEXT, since=4)] = ""
+    metadata: Annotated[str, Column("metadata", TEXT, since=4)] = ""
+    transaction_id: Annotated[str, Column("transaction_ids", TEXT, since=4)] = ""
 
 
 COLUMNS: Final[tuple[Column, ...]] = tuple(
@@ -116,6 +122,9 @@ class Cells:
     ids: list[str]
     references: list[str]
     target_ids: list[str]
+    callers: list[str]
+    metadata: list[str]
+    transaction_ids: list[str]
     debits: "array[int]"
     credits: "array[int]"
     amounts: "array[int]"

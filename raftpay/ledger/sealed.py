@@ -21,6 +21,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.records import Direction
 from raftpay.ledger.row import Cells, Movement
 from raftpay.ledger.slices import Slices
@@ -35,6 +36,7 @@ class FailedId(Struct, frozen=True, gc=False):
     """The id of a transfer refused because of the state at that moment. number: how many failed before it, ever."""
 
     number: int
+    refusal: Refusal = NO_REFUSAL
 
 
 class RowQuery(Struct, frozen=True):
@@ -141,6 +143,7 @@ class SegmentAccounts(Struct, frozen=True):
 
     first: the row of the first one.
     first_limits: the overdraft limits given at the opening.
+    callers, metadata, first_rows: as in Accounts; "", "" and 0 before command version 4.
     """
 
     first: int
@@ -151,6 +154,9 @@ class SegmentAccounts(Struct, frozen=True):
     flags: "array[int]"
     created_at: "array[int]"
     first_limits: "array[int]"
+    callers: list[str]
+    metadata: list[str]
+    first_rows: "array[int]"
 
 
 class SegmentRows(Struct, frozen=True):
@@ -159,7 +165,7 @@ class SegmentRows(Struct, frozen=True):
     number: how many segments come before it.
     time: the ledger's at the cut after the segment. Every later row has a later command time.
     cells: the rows [first, last).
-    failed: the ids that failed, in order. first_failed: how many failed before them.
+    failed: the ids that failed, in order. first_failed: how many failed before them. refusals: one for each.
     accounts: those opened in this segment, whether or not its rows touch them.
     opening, closing: the balances of all accounts before the first and after the last row, column[account row]. An
         account past the end of the opening columns did not exist yet and starts with 0.
@@ -174,6 +180,7 @@ class SegmentRows(Struct, frozen=True):
     cells: Cells
     first_failed: int
     failed: list[str]
+    refusals: list[Refusal]
     accounts: SegmentAccounts
     opening: BalanceColumns
     closing: BalanceColumns

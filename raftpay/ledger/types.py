@@ -14,6 +14,8 @@ from msgspec import Meta, Struct
 # A version fixes what its commands do for ever: changing a rule takes a new version (see create_transfers.py).
 COMMAND_VERSION: Final = 3
 COMMAND_VERSION_MIN: Final = 1
+# The first version with callers, metadata, transactions, notes and the reasons of refusals.
+CALLERS_VERSION: Final = 4
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -22,6 +24,15 @@ CURRENCY_LENGTH_MAX: Final = 12
 REFERENCE_LENGTH_MAX: Final = 140
 CODE_MAX: Final = 65535
 BATCH_EVENTS_MAX: Final = 8190
+METADATA_PAIRS_MAX: Final = 16
+METADATA_KEY_LENGTH_MAX: Final = 40
+METADATA_VALUE_LENGTH_MAX: Final = 255
+# As JSON in UTF-8.
+METADATA_BYTES_MAX: Final = 8192
+LEGS_MAX: Final = 256
+CONDITIONS_MAX: Final = 16
+# Who makes every call on a cluster without TLS. No token can have this name.
+LOCAL_CALLER: Final = "(local)"
 # The account whose transfers are the record of acts (acts.py).
 ACTS: Final = "raftpay acts"
 
@@ -67,6 +78,8 @@ class TransferFlag(IntFlag):
     """Imported from another ledger, with its own timestamp."""
     REVERSAL = 512
     """Sends back target_id, a posted transfer: all of it, or the given amount."""
+    MAKER_ONLY = 1024
+    """With PENDING: only the token or certificate that made it may post or void it."""
 
 
 class Account(Struct, frozen=True, array_like=True, gc=False):
@@ -79,6 +92,7 @@ class Account(Struct, frozen=True, array_like=True, gc=False):
     reference: up to 140 characters.
     overdraft_limit: minor units, how far below zero a DEBITS_MUST_NOT_EXCEED_CREDITS account may go.
     timestamp: 0, or with IMPORTED the account's own time in nanoseconds since the epoch.
+    metadata: up to 16 pairs of strings, with keys of 1-40 characters and values of up to 255; 8 KiB in all.
     """
 
     id: str
@@ -88,6 +102,7 @@ class Account(Struct, frozen=True, array_like=True, gc=False):
     reference: str = ""
     overdraft_limit: int = 0
     timestamp: Unsigned = 0
+    metadata: dict[str, str] | None = None
 
 
 class Transfer(Struct, frozen=True, array_like=True, gc=False):
@@ -99,6 +114,7 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
     target_id: the transfer to post, void or reverse.
     timeout_s: with PENDING, seconds until it expires; 0 means never.
     timestamp: 0, or with IMPORTED the transfer's own time in nanoseconds since the epoch.
+    metadata: as of an account. A post, void or reversal without any gets its target's.
     """
 
     id: str
@@ -112,6 +128,46 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
     target_id: str = ""
     timeout_s: Unsigned = 0
     timestamp: Unsigned = 0
+    metadata: dict[str, str] | None = None
+
+
+class Condition(Struct, frozen=True, array_like=True, gc=False):
+    """Bounds on an account's balance after the legs of a transaction, in minor units. Give at least one.
+
+    with_holds: the bounds must also hold however the account's open holds end.
+    """
+
+    account_id: str
+    balance_min: int | None = None
+    balance_max: int | None = None
+    with_holds: bool = False
+
+
+# A reversal as a whole counts as so many legs: a request does not tell how many it has.
+_REVERSAL_WEIGHT: Final = 32
+
+
+class Transaction(Struct, frozen=True, array_like=True):
+    """A request to make several transfers, in any currencies, all or none.
+
+    id: as of a transfer. Transfers, legs and transactions share one space of ids.
+    legs: 1-256, applied in order; not LINKED or IMPORTED. Those with the id "" are named `ID/0`, `ID/1`, ... by their
+        index, which must fit into 64 characters.
+    conditions: up to 16.
+    metadata: every leg gets these pairs too, unless it has the key itself.
+    reverses: instead of legs, the id of a transaction to undo, from its last leg to its first.
+    """
+
+    id: str
+    legs: list[Transfer] = []
+    conditions: list[Condition] = []
+    metadata: dict[str, str] | None = None
+    reverses: str = ""
+
+    @property
+    def weight(self) -> int:
+        """What it counts towards the 8,190 events of a request."""
+        return len(self.legs) or _REVERSAL_WEIGHT
 
 
 class OperatorAction(IntEnum):
@@ -126,11 +182,30 @@ class OperatorAction(IntEnum):
 
 
 class CreateAccounts(Struct, frozen=True, array_like=True, tag=1):
+    """by: here and in the other requests, the name of the caller. The leader appends it, since version 4."""
+
     events: list[Account]
+    by: str = ""
 
 
 class CreateTransfers(Struct, frozen=True, array_like=True, tag=2):
     events: list[Transfer]
+    by: str = ""
+
+
+class CreateTransactions(Struct, frozen=True, array_like=True, tag=6):
+    """Since version 4."""
+
+    events: list[Transaction]
+    by: str = ""
+
+
+class UpdateAccount(Struct, frozen=True, array_like=True, tag=7):
+    """Sets keys of an account's metadata, and removes those with the value None. Since version 4."""
+
+    account_id: str
+    metadata: dict[str, str | None]
+    by: str = ""
 
 
 class Operate(Struct, frozen=True, array_like=True, tag=3):
@@ -139,6 +214,7 @@ class Operate(Struct, frozen=True, array_like=True, tag=3):
     action: OperatorAction
     account_id: str
     overdraft_limit: int = 0
+    by: str = ""
 
 
 class Access(Struct, frozen=True, array_like=True, tag=5):

@@ -7,6 +7,7 @@ cdef struct Text:
 cdef struct Event:
     # A Transfer of ledger/types.py. Unless it is_clean, only `whole` and the flags mean anything.
     Text id, debit_account, credit_account, reference, currency, target_id
+    Text metadata  # a msgpack map of texts; empty for no pairs
     int64 amount, timeout_s  # amount: NO_AMOUNT for None
     uint16_t code, flags
     # is_clean: every field is within its limits, so the full decoder accepts it, too.
@@ -104,21 +105,56 @@ cdef inline bint _is_id_or_empty(Log *log, Text text) noexcept:
     return text.size <= ID_LENGTH_MAX and _is_printable(<const char *>log.payload + text.start, text.size)
 
 
-cdef bint _is_reference(Span text) except -1:
-    """Whether it is UTF-8 of at most 140 characters."""
+cdef bint _is_text(Span text, Py_ssize_t length_max) except -1:
+    """Whether it is UTF-8 of at most so many characters."""
     if _is_ascii(text):
-        return text.size <= REFERENCE_LENGTH_MAX
+        return text.size <= length_max
     try:
-        return len(text.at[: text.size].decode()) <= REFERENCE_LENGTH_MAX
+        return len(text.at[: text.size].decode()) <= length_max
     except UnicodeDecodeError:
         return False
+
+
+cdef inline uint32_t _read_map(Log *log) noexcept:
+    """The number of its pairs; 0 for None."""
+    cdef uint64 head = _read_big_endian(log, 1)
+    if head & 0xF0 == 0x80:
+        return head & 0x0F
+    if head == 0xDE or head == 0xDF:
+        return <uint32_t>_read_big_endian(log, 2 if head == 0xDE else 4)
+    _expect(log, head == 0xC0)
+    return 0
+
+
+cdef inline Text _read_metadata(Log *log) noexcept:
+    cdef uint32_t start = log.at, pairs = _read_map(log)
+    for _ in range(pairs):
+        _read_text(log)
+        _read_text(log)
+        if log.is_odd:
+            return Text(0, 0)
+    return Text(start, log.at - start if pairs else 0)
+
+
+cdef bint _is_metadata(const uint8_t *payload, Text metadata) except -1:
+    """Whether the number of pairs, keys and values are within their limits. It has been read before."""
+    cdef Log log = Log(payload, metadata.start, metadata.start + metadata.size, False)
+    cdef uint32_t pairs = _read_map(&log)
+    cdef Span key
+    for _ in range(pairs):
+        key = _span(payload, _read_text(&log))
+        if not key.size or not _is_text(key, METADATA_KEY_LENGTH_MAX):
+            return False
+        if not _is_text(_span(payload, _read_text(&log)), METADATA_VALUE_LENGTH_MAX):
+            return False
+    return pairs <= METADATA_PAIRS_MAX
 
 
 cdef inline int _read_event(Log *log, Event *event) except -1:
     """The fields are those of ledger/types.py, in their order; the last ones may be missing."""
     event.whole.start = log.at
     cdef uint32_t fields = _read_array(log)
-    _expect(log, 4 <= fields <= 11)
+    _expect(log, 4 <= fields <= 12)
     event.id = _read_text(log)
     event.debit_account = _read_text(log)
     event.credit_account = _read_text(log)
@@ -132,6 +168,7 @@ cdef inline int _read_event(Log *log, Event *event) except -1:
     event.target_id = _read_text(log) if fields > 8 else Text(0, 0)
     event.timeout_s = _read_number(log) if fields > 9 else 0
     cdef int64 timestamp = _read_number(log) if fields > 10 else 0
+    event.metadata = _read_metadata(log) if fields > 11 else Text(0, 0)
     event.code, event.flags, event.whole.size = <uint16_t>code, <uint16_t>flags, log.at - event.whole.start
     event.is_clean = (
         (is_none or event.amount >= 0)
@@ -144,9 +181,10 @@ cdef inline int _read_event(Log *log, Event *event) except -1:
         and _is_id_or_empty(log, event.credit_account)
         and _is_id_or_empty(log, event.currency)
         and _is_id_or_empty(log, event.target_id)
-        and (not event.reference.size or _is_reference(_span(log.payload, event.reference)))
+        and (not event.reference.size or _is_text(_span(log.payload, event.reference), REFERENCE_LENGTH_MAX))
+        and (not event.metadata.size or _is_metadata(log.payload, event.metadata))
     )
-    event.is_usual = event.is_clean and not timestamp
+    event.is_usual = event.is_clean and not timestamp and not event.metadata.size
     return 0
 
 
@@ -188,8 +226,37 @@ cdef tuple _scan(Log log):
         _read_event(&log, &event)
         if log.is_odd or not event.is_clean:
             return 0, 0, 0
-        flags, last_flags = flags | event.flags, event.flags
+        flags, last_flags = flags | event.flags | (HAS_METADATA if event.metadata.size else 0), event.flags
     return count if log.at == log.end else 0, flags, last_flags
+
+
+def without_no_metadata(bytes transfers not None):
+    """For logged.encode_events. transfers: as msgspec encodes them. None if a field has the wrong type."""
+    cdef Log log = Log(transfers, 0, <uint32_t>len(transfers), len(transfers) > PAYLOAD_BYTES_MAX)
+    cdef bytearray made = bytearray(len(transfers))
+    cdef char *to = PyByteArray_AS_STRING(made)
+    cdef uint32_t count = _read_array(&log), size = log.at, start, end
+    cdef int field
+    memcpy(to, log.payload, size)
+    for _ in range(count):
+        start = log.at
+        _expect(&log, _read_big_endian(&log, 1) == 0x9C)
+        for field in range(11):
+            if field < 3 or 6 <= field <= 8:
+                _read_text(&log)
+            elif log.at < log.end and log.payload[log.at] == 0xC0:
+                log.at += 1
+            else:
+                _read_number(&log)
+        end = log.at
+        if _read_metadata(&log).size:
+            end = log.at
+        if log.is_odd:
+            return None
+        memcpy(to + size, log.payload + start, end - start)
+        to[size] = <char>(0x9C if end == log.at else 0x9B)
+        size += end - start
+    return None if log.is_odd else to[:size]
 
 
 @cython.final
@@ -232,12 +299,15 @@ cdef class TransferCommand:
         _expect(&log, 0 <= self.time <= AMOUNT_MAX - log.end)
         for _ in range(_read_array(&log)):
             # A CreateTransfers has the tag 2.
-            _expect(&log, _read_array(&log) == 2 and _read_number(&log) == 2)
+            fields = _read_array(&log)
+            _expect(&log, 2 <= fields <= 3 and _read_number(&log) == 2)
             size = _read_array(&log)
             # A transfer has at least 5 bytes, so a false size cannot ask for much memory.
             if log.is_odd or size > (log.end - log.at) // 5 or not self._read_request(&log, size):
                 return False
             self.sizes.append(size)
+            if fields > 2:
+                _expect(&log, not _read_text(&log).size)
         return self._count and log.at == log.end and not log.is_odd
 
     cdef bint _read_request(self, Log *log, Py_ssize_t size) except -1:

@@ -24,6 +24,8 @@ from raftpay.ledger import (
     CurrencyTotals,
     OperatorAction,
     Page,
+    Receipt,
+    Transaction,
     Transfer,
     TransferQuery,
     TransferRecord,
@@ -94,6 +96,20 @@ class NewTransfers(Request, frozen=True):
 
     events: Annotated[list[Transfer], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
     after: Unsigned | None = None
+
+
+class NewTransactions(Request, frozen=True):
+    """after: as in NewTransfers. All events together may have 8,190 legs."""
+
+    events: Annotated[list[Transaction], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
+    after: Unsigned | None = None
+
+
+class AccountUpdate(Request, frozen=True):
+    """metadata: the keys to set; None removes a key."""
+
+    account_id: str
+    metadata: dict[str, str | None]
 
 
 class AccountAct(Request, frozen=True):
@@ -404,6 +420,12 @@ class Operations:
 
     create_accounts = Operation(NewAccounts, tuple[int, bytes], Role.PAYER, "Opens accounts.", kind=Kind.ONCE)
     create_transfers = Operation(NewTransfers, tuple[int, bytes], Role.PAYER, "Moves money.", kind=Kind.ONCE)
+    create_transactions = Operation(
+        NewTransactions, tuple[int, bytes, list[Receipt]], Role.PAYER, "Moves money, all legs or none.", kind=Kind.ONCE
+    )
+    update_account = Operation(
+        AccountUpdate, tuple[int, ResultNumber], Role.PAYER, "Changes an account's metadata.", kind=Kind.ACT
+    )
     operate = Operation(
         AccountAct,
         tuple[int, ResultNumber],

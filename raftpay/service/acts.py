@@ -18,10 +18,11 @@ from raftpay.errors import (
     ProtocolError,
     RaftError,
 )
-from raftpay.ledger import ID_LENGTH_MAX, Access, Act, Operate, OperatorAction
+from raftpay.ledger import ID_LENGTH_MAX, Access, Act, Operate, OperatorAction, UpdateAccount
 from raftpay.ledger.forms import is_id
 from raftpay.operations import (
     AccountAct,
+    AccountUpdate,
     Founded,
     Founders,
     MembersChanged,
@@ -53,6 +54,7 @@ class Acts:
         self._group_commit, self._refusals = group_commit, refusals
         self.handlers: dict[Operation[Any, Any], Callable[[Call, Any], None]] = {  # Any: the type of each row
             Operations.operate: self._operate,
+            Operations.update_account: self._update_account,
             Operations.found: self._found,
             Operations.add_member: self._add_member,
             Operations.remove_member: self._remove_member,
@@ -82,6 +84,10 @@ class Acts:
             self._submit(call, f"{change.action.name.lower()} {change.account_id}{limit}", change)
         else:
             self._group_commit.submit(call, check_act(change), is_single=True)
+
+    def _update_account(self, call: Call, asked: AccountUpdate) -> None:
+        update = UpdateAccount(asked.account_id[: ID_LENGTH_MAX + 1], asked.metadata)
+        self._group_commit.submit(call, check_act(update), is_single=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from raftpay.log import log_line
 from raftpay.replica.epochs import Epoch, Turn, encode_turn
 from raftpay.replica.machine import COMMAND_VERSION_MIN
 from raftpay.replica.replica import Replica
-from raftpay.service.calls import OVERLOADED, UNAVAILABLE, UNKNOWN, Call, Refusals
+from raftpay.service.calls import OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, Refusals
 from raftpay.service.command_time import CommandTime
 from raftpay.service.protection import Fences
 from raftpay.service.requests import CheckedRequest, build_command
@@ -49,6 +49,10 @@ CLOSED: Final = (
     "opens it with `raftpay open`"
 )
 FOLLOWS: Final = "this is a standby, which takes no payments. Nothing was written: use the cluster that it follows"
+TOO_EARLY: Final = (
+    "{} cannot be used until every member of the cluster has command version {}, and one still has {}. Nothing was "
+    "written: upgrade all nodes (`raftpay status` shows their releases), then send it again"
+)
 ENDED: Final = "another cluster has taken over this ledger. Nothing was written: use the addresses of its nodes"
 
 # If a clock is set while a timer runs, the timer stays wrong until it fires: check again at least this often.
@@ -248,9 +252,11 @@ class GroupCommit:
     def _propose_next(self, take: Callable[[int, int], list[QueuedWrite]], events_max: int) -> list[QueuedWrite]:
         """Propose and return what `take` removes from the queue."""
         self._check_open()
-        batch = []
+        batch, version = [], self.version
         for write in take(events_max, self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX):
-            if write.request.after is None or write.may_follow:
+            if write.request.version > version:
+                write.call.refuse(UNSUPPORTED, TOO_EARLY.format(write.request.feature, write.request.version, version))
+            elif write.request.after is None or write.may_follow:
                 batch.append(write)
             else:
                 write.call.refuse(UNAVAILABLE, OUT_OF_TURN)
@@ -267,7 +273,7 @@ class GroupCommit:
             # Later than every time in the log: the ledger has applied everything of earlier terms (is_ready), and later
             # times were given here.
             time = self._time.take(sum(map(_event_count_of, batch)), is_still=after == self._machine.epoch)
-            command = self._command(time, batch)
+            command = build_command(time, [write.request for write in batch], version=self.version)
             if after is not None:
                 command = encode_turn(Turn(self._machine.epoch, after, command))
             future = self._raft.propose(command)
@@ -283,14 +289,14 @@ class GroupCommit:
         future.add_done_callback(partial(self._applied, number))
         return True
 
-    def _command(self, time: int, batch: list[QueuedWrite]) -> bytes:
-        """Encode in the newest version that every member can apply: during a rolling upgrade, the oldest member's.
+    @property
+    def version(self) -> int:
+        """Of new commands: the newest that every member can apply. During a rolling upgrade, the oldest member's.
 
         A node whose release is too old even for the oldest version that can be written here stops by itself and says
         so.
         """
-        version = max(COMMAND_VERSION_MIN, min(self._raft.options.command_version, self._raft.command_version))
-        return build_command(time, [write.request for write in batch], version=version)
+        return max(COMMAND_VERSION_MIN, min(self._raft.options.command_version, self._raft.command_version))
 
     def _tell_disk(self, error: Exception | None) -> None:
         is_full = isinstance(error, DiskFullError)

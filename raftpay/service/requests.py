@@ -7,22 +7,30 @@ commands are decoded and applied in replica/machine.py.
 
 import re
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
-from raftpay.errors import ProtocolError
-from raftpay.ledger.logged import scan_transfers
+from raftpay.errors import ProtocolError, TooLargeError
+from raftpay.ledger.logged import HAS_METADATA, scan_transfers
 from raftpay.ledger.types import (
+    BATCH_EVENTS_MAX,
+    CALLERS_VERSION,
     COMMAND_VERSION,
+    COMMAND_VERSION_MIN,
     CURRENCY_LENGTH_MAX,
     ID_LENGTH_MAX,
     REFERENCE_LENGTH_MAX,
     Account,
     Act,
+    Condition,
     Operate,
+    Transaction,
     Transfer,
+    TransferFlag,
+    UpdateAccount,
 )
+from raftpay.operations import Operation, Operations
 
 # Events that are no longer than this on average are not examined further: their texts can do no harm.
 _SHORT_EVENT_BYTES: Final = 256
@@ -34,6 +42,8 @@ _TEXT_LENGTHS: Final = {
     "currency": CURRENCY_LENGTH_MAX,
     "reference": REFERENCE_LENGTH_MAX,
 }
+
+_MAKER_ONLY: Final = int(TransferFlag.MAKER_ONLY)
 
 Buffer = bytes | memoryview
 
@@ -50,6 +60,18 @@ class _StrictTransfer(Transfer, frozen=True, array_like=True, gc=False, forbid_u
     """A transfer as accepted from clients, for the same reason."""
 
 
+class _StrictCondition(Condition, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The same for a condition."""
+
+
+class _StrictTransaction(Transaction, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The same for a transaction."""
+
+    legs: list[_StrictTransfer] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # only read
+    conditions: list[_StrictCondition] = msgspec.field(default_factory=list)  # type: ignore[assignment]  # likewise
+
+
+_transactions_decoder: Final = msgspec.msgpack.Decoder(list[_StrictTransaction])
 _accounts_decoder: Final = msgspec.msgpack.Decoder(list[_StrictAccount])
 _transfers_decoder: Final = msgspec.msgpack.Decoder(list[_StrictTransfer])
 _raw_list_decoder: Final = msgspec.msgpack.Decoder(list[msgspec.Raw])
@@ -58,7 +80,9 @@ _encoder: Final = msgspec.msgpack.Encoder()
 
 # msgspec's errors look like this: "Expected `int | null`, got `float` - at `$[0][3]`".
 _COMPLAINT: Final = re.compile(r"(?P<what>.*?)(?: - at `\$(?P<path>[^`]*)`)?", re.DOTALL)
-_PATH: Final = re.compile(r"\[(\d+)\](?:\[(\d+)\])?")
+_PATH: Final = re.compile(r"\[(\d+)\]")
+# The fields of a transaction that have events of their own.
+_NESTED: Final[dict[str, type[msgspec.Struct]]] = {"legs": Transfer, "conditions": Condition}
 
 
 class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
@@ -68,6 +92,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     event_count: how many timestamps it uses, at least 1.
     after: as in operations.NewTransfers. It is not logged.
     encoded_at: if given, it makes the bytes that are logged instead of `encoded`, from the time of their first event.
+    version: the first version of commands that can hold it. feature: what needs that version, for a message.
     """
 
     encoded: msgspec.Raw
@@ -75,6 +100,8 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     event_count: int
     after: int | None = None
     encoded_at: Callable[[int], msgspec.Raw] | None = None
+    version: int = COMMAND_VERSION_MIN
+    feature: str = ""
 
 
 def check_create_accounts(events: Buffer) -> CheckedRequest:
@@ -83,23 +110,54 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
         accounts = _accounts_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Account)) from error
-    return _checked(b"\x92\x01" + _cut(events, accounts), len(accounts))
+    return _checked(b"\x92\x01" + _cut(events, accounts), len(accounts), _feature(_flags_of(accounts) & HAS_METADATA))
 
 
 def check_create_transfers(events: Buffer) -> CheckedRequest:
     """Check a batch of transfers, a msgpack array. Raises ProtocolError naming the event and the field."""
-    if count := scan_transfers(events)[0]:
-        return _checked(b"\x92\x02" + events, count)
+    count, flags, _ = scan_transfers(events)
+    if count:
+        return _checked(b"\x92\x02" + events, count, _feature(flags))
     try:
         transfers = _transfers_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Transfer)) from error
-    return _checked(b"\x92\x02" + _cut(events, transfers), len(transfers))
+    return _checked(b"\x92\x02" + _cut(events, transfers), len(transfers), _feature(_flags_of(transfers)))
 
 
-def check_act(act: Operate | Act) -> CheckedRequest:
+def check_create_transactions(events: Buffer) -> CheckedRequest:
+    """Check a batch of transactions, a msgpack array. Raises ProtocolError naming the event and the field."""
+    try:
+        transactions = _transactions_decoder.decode(events)
+    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
+        raise ProtocolError(_explain(error, events, Transaction)) from error
+    weight = sum(transaction.weight for transaction in transactions)
+    if weight > BATCH_EVENTS_MAX:
+        raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
+    return _checked(b"\x92\x06" + events, weight, "transactions")
+
+
+# Any: each row has types of its own.
+EVENT_CHECKS: Final[dict[Operation[Any, Any], Callable[[Buffer], CheckedRequest]]] = {
+    Operations.create_accounts: check_create_accounts,
+    Operations.create_transfers: check_create_transfers,
+    Operations.create_transactions: check_create_transactions,
+}
+
+
+def _flags_of(events: Sequence[Account | Transfer]) -> int:
+    """Those that need version 4."""
+    has_metadata = any(event.metadata for event in events)
+    return HAS_METADATA * has_metadata | _MAKER_ONLY * any(event.flags & _MAKER_ONLY for event in events)
+
+
+def _feature(flags: int) -> str:
+    return "metadata" if flags & HAS_METADATA else "the flag MAKER_ONLY" if flags & _MAKER_ONLY else ""
+
+
+def check_act(act: Operate | UpdateAccount | Act) -> CheckedRequest:
     """Encode an act for the log."""
-    return _checked(_encoder.encode(act), 1)
+    return _checked(_encoder.encode(act), 1, "metadata" if isinstance(act, UpdateAccount) else "")
 
 
 def _cut(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:
@@ -145,25 +203,30 @@ def word_complaint(error: Exception) -> tuple[str, str]:
     return complaint["path"] or "", what[:1].lower() + what[1:]
 
 
-def _checked(encoded: bytes, event_count: int) -> CheckedRequest:
+def _checked(encoded: bytes, event_count: int, feature: str = "") -> CheckedRequest:
     if event_count == 0:
         raise ProtocolError("events: found none, expected at least one")
-    return CheckedRequest(msgspec.Raw(encoded), len(encoded), event_count)
+    version = CALLERS_VERSION if feature else COMMAND_VERSION_MIN
+    return CheckedRequest(msgspec.Raw(encoded), len(encoded), event_count, None, None, version, feature)
 
 
-def _explain(error: Exception, events: Buffer, kind: type[Account | Transfer]) -> str:
+def _explain(error: Exception, events: Buffer, kind: type[msgspec.Struct]) -> str:
     """Describe msgspec's error in a batch to the client."""
     if not isinstance(error, msgspec.ValidationError) and (place_of_text := _place_of_bad_text(events, kind)):
         return f"{place_of_text}: the text is not UTF-8"
     path, what = word_complaint(error)
-    place = _PATH.fullmatch(path)
-    if place is None:
-        return f"events: {what}"
-    field = "" if place[2] is None else f".{kind.__struct_fields__[int(place[2])]}"
-    return f"events[{place[1]}]{field}: {what}"
+    place = "events"
+    # The numbers in the path are those of an event and of its field, in turns.
+    for depth, number in enumerate(_PATH.findall(path)):
+        if depth % 2:
+            name = kind.__struct_fields__[int(number)]
+            place, kind = f"{place}.{name}", _NESTED.get(name, kind)
+        else:
+            place += f"[{number}]"
+    return f"{place}: {what}"
 
 
-def _place_of_bad_text(events: Buffer, kind: type[Account | Transfer]) -> str:
+def _place_of_bad_text(events: Buffer, kind: type[msgspec.Struct]) -> str:
     """Find the field whose bytes are not UTF-8, which msgspec does not name; "" if there is none."""
     try:
         fields = [_raw_list_decoder.decode(event) for event in _raw_list_decoder.decode(events)]

@@ -32,6 +32,8 @@ from raftpay.service.tails import Tails, changes_after, timeline_of
 _LEADERS: Final = {
     Operations.create_accounts,
     Operations.create_transfers,
+    Operations.create_transactions,
+    Operations.update_account,
     Operations.operate,
     Operations.add_access,
 }
@@ -55,6 +57,7 @@ class Service:
             # Their requests arrive checked, in the byte format of the log.
             Operations.create_accounts: writes.create_accounts,
             Operations.create_transfers: writes.create_transfers,
+            Operations.create_transactions: self.group_commit.submit,
             **{operation: partial(self._question, answer) for operation, answer in ANSWERS.items()},
             Operations.changes: self.tails.submit,
             Operations.state_digest: self._state_digest,

@@ -12,6 +12,7 @@ from uuid import UUID
 
 from raftpay.archive.parquet import ColumnStore
 from raftpay.archive.plain_store import PlainStore
+from raftpay.ledger.receipts import NO_REFUSAL
 from raftpay.ledger.row import Cells
 from raftpay.ledger.sealed import BalanceColumns, SegmentAccounts, SegmentRows
 from raftpay.ledger.transfers import EXPIRY, NO_LINK, PENDING, POST, REVERSAL, VOID, balance_change
@@ -76,6 +77,7 @@ class HistoryMaker:
             cells=made,
             first_failed=first_failed,
             failed=[self._new_id(f"failed{first_failed + number}") for number in range(failed)],
+            refusals=[NO_REFUSAL] * failed,
             accounts=opened,
             opening=opening,
             closing=self._copied_balances(),
@@ -105,6 +107,9 @@ class HistoryMaker:
             array("H", [dice.choice((0, 2, 4, 8)) for _ in range(count)]),
             array("q", [books.time + i for i in range(count)]),
             array("q", [dice.choice((0, 100, AMOUNT_MAX)) for _ in range(count)]),
+            [""] * count,
+            [""] * count,
+            array("q", [0] * count),
         )
 
     def _add_row(self, made: Cells, *, is_overtaken: bool) -> None:

@@ -59,7 +59,7 @@ def test_what_is_sealed_reads_back_equal(seed: int, rows: int, failed: int, larg
     for table in (table for table in TABLES if len(segment.tables[table.name])):
         columns = segment.tables[table.name]
         data = STORE.encode(columns, {"said": "it's so"})
-        again = STORE.decode("a file", data, Rows(table, columns.first, len(columns)))
+        again = STORE.decode("a file", data, Rows(columns.table, columns.first, len(columns)))
 
         assert STORE.about("a file", data)["said"] == "it's so"
         assert again.texts == columns.texts
@@ -347,5 +347,5 @@ def test_a_file_of_a_newer_release_is_named_as_such() -> None:
         disk.remove(lost)
     disk.create(name).pwrite(data, 0)
 
-    with pytest.raises(StorageError, match=r"format version 9 found, 1 expected\. Run the release that wrote it"):
+    with pytest.raises(StorageError, match=r"format version 9 found, 1 or 4 expected\. Run the release that wrote it"):
         opened(disk)

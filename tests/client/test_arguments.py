@@ -162,7 +162,7 @@ def test_events_of_several_calls_are_joined_into_one_array(counts: list[int]) ->
 
     joined = join_events([batch.body for batch in batches], sum(batch.count for batch in batches))
 
-    assert joined == msgspec.msgpack.encode([event for call in calls for event in call])
+    assert msgspec.msgpack.decode(joined) == [list(msgspec.structs.astuple(e)[:11]) for call in calls for e in call]
 
 
 def test_flags_may_be_given_as_enum_or_number() -> None:

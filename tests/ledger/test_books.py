@@ -70,6 +70,7 @@ def test_each_kind_of_event_is_taken_back_whole(event: Transfer) -> None:
         CreateTransferResult.CREDIT_ACCOUNT_NOT_FOUND,
     ]
     assert after.pop("block 0.failed") == after.pop("failed_ids") == ["breaker"]
+    assert (len(before.pop("block 0.refusals")), len(after.pop("block 0.refusals"))) == (0, 1)
     assert before.pop("block 0.failed") == before.pop("failed_ids") == []
     assert after == before
 

@@ -38,7 +38,7 @@ def test_the_record_has_every_kind_of_result(version: int) -> None:
         for request, (_, results) in zip(command.requests, step.results, strict=True):
             found.update(results if isinstance(request, CreateTransfers) else ())
 
-    assert found == set(map(int, CreateTransferResult))
+    assert found == set(range(CreateTransferResult.EXCEEDS_DEBITS + 1))
 
 
 def test_what_was_entered_with_version_1_is_recognised_when_it_is_sent_again() -> None:

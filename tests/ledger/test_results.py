@@ -19,6 +19,7 @@ ACCOUNT_NAMES = f"""
 {BATCH} exists_with_different_flags exists_with_different_reference exists_with_different_currency
 exists_with_different_code exists_with_different_overdraft_limit exists flags_are_mutually_exclusive currency_invalid
 code_invalid reference_invalid overdraft_limit_invalid imported_event_timestamp_must_not_regress
+exists_with_different_metadata metadata_invalid
 """.split()
 TRANSFER_NAMES = f"""
 {BATCH} exists_with_different_flags exists_with_different_target_id exists_with_different_timeout
@@ -38,8 +39,17 @@ imported_event_timestamp_must_postdate_credit_account imported_event_timeout_mus
 debit_account_frozen credit_account_frozen debit_account_already_closed credit_account_already_closed
 overflows_debits_pending overflows_credits_pending overflows_debits_posted overflows_credits_posted
 overflows_debits overflows_credits overflows_timeout exceeds_credits exceeds_debits
+exists_with_different_metadata metadata_invalid maker_only_transfer_must_be_pending target_not_permitted
+id_belongs_to_a_transfer exists_with_different_legs exists_with_different_conditions legs_invalid leg_id_taken
+reversed_transaction_not_found condition_invalid condition_account_not_found condition_not_met
 """.split()
-OPERATOR_NAMES = ["done", "account_not_found", "overdraft_limit_invalid", "overdraft_limit_below_use"]
+OPERATOR_NAMES = [
+    "done",
+    "account_not_found",
+    "overdraft_limit_invalid",
+    "overdraft_limit_below_use",
+    "metadata_invalid",
+]
 
 ENUMS = [(CreateAccountResult, ACCOUNT_NAMES), (CreateTransferResult, TRANSFER_NAMES), (OperatorResult, OPERATOR_NAMES)]
 ALL = [result for enum, _ in ENUMS for result in enum]
@@ -63,7 +73,7 @@ def full_name(result: Result) -> str:
 # Those of ExternalStatusReason1Code that results use. Look a code up there before you add it: return and cancellation
 # reasons have the same form.
 STATUS_REASONS = {
-    *("AC01", "AC02", "AC03", "AC04", "AC06", "AC09", "DT01", "TM01"),
+    *("AC01", "AC02", "AC03", "AC04", "AC06", "AC09", "AG01", "DT01", "TM01"),
     *("AM02", "AM03", "AM04", "AM05", "AM09", "AM12", "AM14"),
 }
 

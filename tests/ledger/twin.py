@@ -45,6 +45,10 @@ RECORDED = (
     "credit_account_already_closed",
     "exceeds_credits",
     "exceeds_debits",
+    "target_not_permitted",
+    "reversed_transaction_not_found",
+    "condition_account_not_found",
+    "condition_not_met",
 )
 # Of these since version 2 of commands.
 OVERFLOWS = (
@@ -259,7 +263,7 @@ class Twin:
         is_imported = bool(t.flags & TransferFlag.IMPORTED)
         fault = (
             batch_fault(t, time, is_imported=is_imported, is_import_batch=is_import_batch)
-            or ("reserved_flag" if t.flags > sum(TransferFlag) else "")
+            or ("reserved_flag" if t.flags >= TransferFlag.MAKER_ONLY else "")
             or ("" if is_id(t.id) else "id_invalid")
             or self._same_transfer(t)
             or ("id_already_failed" if t.id in self.books.failed else "")

@@ -26,7 +26,7 @@ READING = WATCHING | {
 MAY = {
     Role.MONITOR: WATCHING,
     Role.READER: READING,
-    Role.PAYER: READING | {"create_accounts", "create_transfers"},
+    Role.PAYER: READING | {"create_accounts", "create_transfers", "create_transactions", "update_account"},
     Role.CONTROLLER: READING | {"operate"},
     Role.ADMIN: WATCHING
     | {

@@ -42,7 +42,7 @@ class Reference:
             return " or ".join(f"`{value}`" if value else "empty" for value in parts)
         if origin in (UnionType, Union):
             return " or ".join(map(self.word, parts))
-        if origin is list:
+        if origin is list or ... in parts:
             return f"[{self.word(parts[0])} …]"
         if origin is dict:
             return f"{{{self.word(parts[0])}: {self.word(parts[1])} …}}"
@@ -103,15 +103,16 @@ def blocks() -> Iterator[str]:
         name, struct = list(words.structs.items())[len(rows)]
         rows.append((name, words.fields(struct)))
     yield "## Types"
-    yield "Account and Transfer are arrays of these fields, in order; all other types are maps."
+    arrays = [name for name, struct in words.structs.items() if struct.__struct_config__.array_like]
+    yield f"{', '.join(arrays)} are arrays of these fields, in order; all other types are maps."
     yield table(["type", "fields"], rows)
     yield from ("## Account flags", members(AccountFlag), "## Transfer flags", members(TransferFlag))
     yield "## Result numbers"
     yield "[Results and flags](results.md) has the class of each, and what to do about it."
     kinds = {
         "`create_accounts`": CreateAccountResult,
-        "`create_transfers`": CreateTransferResult,
-        "`operate`": OperatorResult,
+        "`create_transfers`, `create_transactions`": CreateTransferResult,
+        "`operate`, `update_account`": OperatorResult,
         "`add_access`, `remove_access`": AccessResult,
     }
     yield table(
