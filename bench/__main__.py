@@ -21,8 +21,9 @@ from bench.beside import BESIDE, measure_beside
 from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.failover import measure_gaps
 from raftpay.client import Client
-from raftpay.drills.bench.loads import LOADS, Load, Payers, Place, Transfers, run_load
-from raftpay.drills.bench.record import Record, Schedule
+from raftpay.drills.bench.loads import LOADS, Load, Payers, Transfers
+from raftpay.drills.bench.record import Record
+from raftpay.drills.load import Place, Schedule, run_load
 from raftpay.drills.picture.timeline import percentile
 from raftpay.local.cluster import LocalCluster
 

@@ -5,8 +5,9 @@ from multiprocessing.connection import Connection
 from typing import Final
 
 from bench.cluster import ACCOUNTS
-from raftpay.drills.bench.loads import LOADS, PAYERS, Load, Payers, Place, run_load
+from raftpay.drills.bench.loads import LOADS, PAYERS, Load, Payers
 from raftpay.drills.bench.record import Record
+from raftpay.drills.load import Place, run_load
 
 # The small ones, with their calls per second.
 BESIDE: Final = {

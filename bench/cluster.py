@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raftpay.drills.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing
-from raftpay.drills.bench.loads import Place, run_load
+from raftpay.drills.load import Place, run_load
 from raftpay.local.cluster import LocalCluster
 from raftpay.ops.certificates import make_authorities, make_client_certificate, make_node_certificate
 

@@ -20,8 +20,9 @@ from bench.cluster import ACCOUNTS, loaded_cluster, place_of
 from bench.large_books import CLUSTER, LargeBooks
 from raftpay.client import Client
 from raftpay.config import load, render_local
-from raftpay.drills.bench.loads import Load, Payers, run_load
+from raftpay.drills.bench.loads import Load, Payers
 from raftpay.drills.bench.record import Record
+from raftpay.drills.load import run_load
 from raftpay.ledger import Account, Transfer
 from raftpay.ledger.logged import read_command
 from raftpay.ledger.types import BATCH_EVENTS_MAX

@@ -1,17 +1,15 @@
 """The longest silence that a client hears when the leader is killed under load."""
 
-import asyncio
-import itertools
 import random
 import time
 from dataclasses import dataclass
 
-from bench.cluster import ACCOUNTS, place_of
-from raftpay.drills.bench.loads import Transfers
+from raftpay.drills.payers import Payers
+from raftpay.drills.picture.timeline import Span, gap_around
+from raftpay.drills.recovering import nodes_of
 from raftpay.local.cluster import LocalCluster
 from raftpay.ops.check import check_books
 
-TASKS = 8
 LOAD_BEFORE_S = 1.0
 LOAD_AFTER_S = 2.0
 
@@ -26,35 +24,23 @@ class Gap:
 
 def measure_gaps(cluster: LocalCluster, *, kills: int) -> list[Gap]:
     """Kill the leader so many times under load, starting it again after each, and return the gaps."""
-    return [asyncio.run(_measure_one(cluster)) for _ in range(kills)]
+    return [_measure_one(cluster) for _ in range(kills)]
 
 
-async def _measure_one(cluster: LocalCluster) -> Gap:
+def _measure_one(cluster: LocalCluster) -> Gap:
+    certificate = cluster.config.certificate
+    cluster.wait_ready()
     # The books are equal: the node that was killed last has caught up, and any may take over.
-    await asyncio.to_thread(cluster.wait_ready)
-    for name in cluster.names:
-        await asyncio.to_thread(cluster.wait_answer, name)
-    names = dict(zip(cluster.names, cluster.addresses, strict=True))
-    await asyncio.to_thread(check_books, names, deadline_s=60, certificate=cluster.config.certificate)
-    leader = await asyncio.to_thread(cluster.wait_leader)
-    acknowledged: list[float] = []
-    async with place_of(cluster).client() as client:
-        transfers, is_over = Transfers(ACCOUNTS), asyncio.Event()
-
-        async def pay() -> None:
-            while not is_over.is_set():
-                await client.create_transfers(transfers.take(1))
-                acknowledged.append(time.perf_counter())
-
-        tasks = [asyncio.create_task(pay()) for _ in range(TASKS)]
+    check_books(nodes_of(cluster), deadline_s=60, certificate=certificate)
+    leader = cluster.wait_leader()
+    with Payers(cluster.addresses, batch=1, certificate=certificate) as payers:
         # The kill must not fall into step with heartbeats.
-        await asyncio.sleep(LOAD_BEFORE_S + random.random() * 0.1)
-        killed_at = time.perf_counter()
-        await asyncio.to_thread(cluster.kill, leader)
-        await asyncio.sleep(LOAD_AFTER_S)
-        is_over.set()
-        await asyncio.gather(*tasks)
-    await asyncio.to_thread(cluster.start_node, leader)
-    around = sorted(moment for moment in acknowledged if moment > killed_at - LOAD_BEFORE_S / 2)
-    gap = max(later - earlier for earlier, later in itertools.pairwise(around))
-    return Gap(leader, round(gap * 1000, 1))
+        time.sleep(LOAD_BEFORE_S + random.random() * 0.1)
+        killed_at = time.monotonic()
+        cluster.kill(leader)
+        time.sleep(LOAD_AFTER_S)
+        payers.finish()
+    cluster.start_node(leader)
+    gap = gap_around(payers.acks, Span(killed_at - LOAD_BEFORE_S / 2, time.monotonic()))
+    assert gap is not None
+    return Gap(leader, round(gap.length_s * 1000, 1))

@@ -19,7 +19,8 @@ import msgspec
 
 from bench.cluster import loaded_cluster, place_of
 from raftpay.client import AsyncClient, NodeStatus
-from raftpay.drills.bench.loads import Load, Payers, Transfers, run_load
+from raftpay.drills.bench.loads import Load, Payers, Transfers
+from raftpay.drills.load import run_load
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.types import BATCH_EVENTS_MAX, Transfer
 from raftpay.local.cluster import LocalCluster

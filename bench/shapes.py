@@ -30,6 +30,7 @@ from raftpay.drills.bench import shapes
 from raftpay.drills.bench.books import CURRENCY, SHAPE_ACCOUNTS, account_id
 from raftpay.drills.bench.loads import PAYERS, Transfers
 from raftpay.drills.bench.shapes import Batch, Orders, Shape
+from raftpay.drills.judge import wrong_results
 from raftpay.ledger import BATCH_EVENTS_MAX, Account
 
 HERE: Final = Path(__file__).resolve().parents[1]
@@ -116,7 +117,7 @@ class Load:
         seconds, nodes_s, client_s, numbers, holds = self.sender.ask((encoded, self.tasks, self.untimed, self.rest_s))
         start = 0
         for batch in made:
-            for found, due in batch.wrong(numbers[start : start + len(batch.expected)]):
+            for found, due in wrong_results(numbers[start : start + len(batch.expected)], batch.expected):
                 raise SystemExit(f"{self.name}: the ledger answered {found.wire_name}, expected {due.wire_name}")
             start += len(batch.expected)
         timed = sum(len(batch.transfers) for batch in made[self.untimed :])

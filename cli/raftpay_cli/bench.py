@@ -13,8 +13,9 @@ from raftpay.client import NodeStatus
 from raftpay.drills.bench.bench import Bench
 from raftpay.drills.bench.books import CURRENCY, PREFIX, SHAPE_ACCOUNTS
 from raftpay.drills.bench.compare import differences, other_settings
-from raftpay.drills.bench.loads import LOADS, PAYERS, Load, Place, run_load
+from raftpay.drills.bench.loads import LOADS, PAYERS, Load
 from raftpay.drills.bench.result import FORMAT_VERSION, Result
+from raftpay.drills.load import Place, run_load
 from raftpay.drills.picture.latency import Row, render_latencies
 from raftpay.errors import ConfigError
 from raftpay.ledger.types import BATCH_EVENTS_MAX

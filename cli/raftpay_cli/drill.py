@@ -42,8 +42,8 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, facts, say, table, word
 from raftpay_cli.settings import Settings
 
-# Between two batches of a payer on a cluster in use: some 200 payments a second.
-_LIVE_PAUSE_S: Final = 0.2
+# Payments a second on a cluster in use.
+_LIVE_PER_S: Final = 200
 _OPERATOR: Final = "raftpay.drill.operator"
 
 
@@ -160,7 +160,7 @@ def node(settings: Settings, payments: int, live: bool, out: Path | None) -> int
 
     def body(_folder: Path) -> None:
         addresses = machines.addresses.values()
-        with Payers(addresses, currency="XTS", pause_s=_LIVE_PAUSE_S, certificate=machines.certificate) as payers:
+        with Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=machines.certificate) as payers:
             drill_node(machines, payers, course, say)
 
     return _run(settings, course, out, body)
@@ -281,7 +281,7 @@ def switch(settings: Settings, payments: int, live: bool, first: Path | None, ou
     addresses = [*primary.client_addresses, *standby.values()]
 
     def body(_folder: Path) -> None:
-        with Payers(addresses, currency="XTS", pause_s=_LIVE_PAUSE_S, certificate=certificate) as payers:
+        with Payers(addresses, currency="XTS", per_s=_LIVE_PER_S, certificate=certificate) as payers:
             drill_switch(payers, standby, course, say, certificate)
 
     return _run(settings, course, out, body)

@@ -1,138 +1,204 @@
-"""The judge of a drill: compares what the payers were told with the books of each node.
+"""The one judge: compares what payers sent and were told with what the ledger has.
 
-Each node is asked for its own state, without the client library. What is found is added up anew, so a payment that is
-there twice, or that nobody sent, shows in the sums of its accounts.
+A `Witness` asks one node, without the client library. A `Tally` holds each payment against its record and adds them up
+anew, so one that is there twice, or that nobody sent, shows in the sums of its accounts. `judge` does that for the
+payers of a drill when they have ended, watch.py while they pay, and demo/books.py for a file.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from raftpay.drills.demo.books import Finding
+from msgspec import Struct
+
+from raftpay.client.paging import items_of
 from raftpay.drills.payers import Payers
-from raftpay.drills.report import LedgerSize
-from raftpay.ledger import AccountRecord, TransferRecord
-from raftpay.operations import Lookup, Operations, Request
-from raftpay.ops.check import check_books
+from raftpay.ledger import AccountRecord, AccountsQuery, CreateTransferResult, TransferQuery, TransferRecord
+from raftpay.operations import Asked, Lookup, OfAccounts, OfTransfers, Operation, Operations, Read, Reply, Request
+from raftpay.ops.check import Check, check_books
 from raftpay.ops.probe import ask_all, ask_patiently
 
+# Ids per request and transfers per page: some 700 KiB per answer.
 _ASKED_AT_A_TIME: Final = 2_000
 _SAME_INDEX_WITHIN_S: Final = 60.0
 _SHOWN_MAX: Final = 3
+_R: Final = CreateTransferResult
+_AGAIN: Final = bytes.maketrans(bytes([_R.CREATED, _R.EXCEEDS_CREDITS]), bytes([_R.EXISTS, _R.ID_ALREADY_FAILED]))
+
+
+class Finding(Struct, frozen=True):
+    """One claim and whether it holds. found: what was seen, in words."""
+
+    claim: str
+    is_good: bool
+    found: str
+
+
+class LedgerSize(Struct, frozen=True):
+    accounts: int
+    transfers: int
+
+
+class Line(NamedTuple):
+    """A payment as it was sent. amount: minor units."""
+
+    id: str
+    debit_account: str
+    credit_account: str
+    amount: int
+    currency: str
+
+
+@dataclass(frozen=True, slots=True)
+class Witness:
+    """The node at a client address. Its methods raise NotCommitted if it does not answer."""
+
+    address: str
+    certificate: Path | None = None
+    read: Read = "local"
+
+    def accounts(self, ids: list[str]) -> list[AccountRecord]:
+        return [one for one in self.ask(Operations.lookup_accounts, Lookup(ids, read=self.read)) if one is not None]
+
+    def transfers(self, ids: Iterable[str]) -> Iterator[TransferRecord | None]:
+        rest = iter(ids)
+        while asked := list(islice(rest, _ASKED_AT_A_TIME)):
+            yield from self.ask(Operations.lookup_transfers, Lookup(asked, read=self.read))
+
+    def all_accounts(self) -> Iterator[AccountRecord]:
+        query = AccountsQuery(limit=_ASKED_AT_A_TIME)
+        return items_of(lambda page: self.ask(Operations.list_accounts, OfAccounts(page, read=self.read)), query, {})
+
+    def walk(self) -> Iterator[TransferRecord]:
+        """Every transfer in the ledger."""
+        query = TransferQuery(limit=_ASKED_AT_A_TIME)
+        return items_of(lambda page: self.ask(Operations.query_transfers, OfTransfers(page, read=self.read)), query, {})
+
+    def ask(self, operation: Operation[Asked, Reply], request: Asked) -> Reply:
+        return ask_patiently(self.address, operation, request, certificate=self.certificate)
+
+
+@dataclass(slots=True)
+class Tally:
+    """missing, altered: ids of payments. debits, credits: by account, the sums of the payments that were counted."""
+
+    missing: list[str] = field(default_factory=list)
+    altered: list[str] = field(default_factory=list)
+    debits: Counter[str] = field(default_factory=Counter)
+    credits: Counter[str] = field(default_factory=Counter)
+
+    def enter(self, line: Line, found: TransferRecord | None) -> None:
+        """Hold a payment that must be in the ledger against its record."""
+        if found is None:
+            self.missing.append(line.id)
+        elif line != (found.id, found.debit_account, found.credit_account, found.amount, found.currency):
+            self.altered.append(line.id)
+
+    def count(self, payment: Line | TransferRecord) -> None:
+        self.debits[payment.debit_account] += payment.amount
+        self.credits[payment.credit_account] += payment.amount
+
+    def hear(self, witness: Witness, payers: Payers, numbers: range) -> "Tally":
+        """Enter these of the payers' transfers. One that was not acknowledged may be in the ledger or not."""
+        records = witness.transfers(payers.transfer(number).id for number in numbers)
+        for number, found in zip(numbers, records, strict=True):
+            sent = payers.transfer(number)
+            line = Line(sent.id, sent.debit_account, sent.credit_account, sent.amount or 0, payers.currency)
+            if found is not None or payers.acknowledged_at(number) is not None:
+                self.enter(line, found)
+            if found is not None:
+                self.count(line)
+        return self
+
+    def unequal(self, ids: Iterable[str], accounts: Iterable[AccountRecord]) -> list[str]:
+        """Those of these accounts that are missing, or have other sums than were counted."""
+        found = {
+            one.id: (one.debits_posted, one.credits_posted, one.debits_pending, one.credits_pending) for one in accounts
+        }
+        return [name for name in ids if found.get(name) != (self.debits[name], self.credits[name], 0, 0)]
+
+
+def too_many(walked: Iterable[str], known: Container[str]) -> list[str]:
+    """The ids that occur twice in a ledger, or that nobody sent."""
+    return [name for name, times in Counter(walked).items() if times > 1 or name not in known]
+
+
+def wrong_results(numbers: bytes, expected: bytes) -> list[tuple[CreateTransferResult, CreateTransferResult]]:
+    """The results of a batch that differ from those expected, each with the expected one. It may have been resent."""
+    if numbers in (expected, expected.translate(_AGAIN)):
+        return []
+    return [(_R(found), _R(due)) for found, due in zip(numbers, expected, strict=True) if found != due]
+
+
+def finding(claim: str, wrong: Sequence[str], said: str, fault: str = "") -> Finding:
+    """A claim that nothing is wrong. wrong: the names of what is. fault: a word for that, such as "lost"."""
+    blame = f"{len(wrong):,} {fault}" if fault else "not so"
+    return Finding(claim, not wrong, f"{blame}: {some(wrong)}" if wrong else said)
+
+
+def same_ledger(claim: str, books: Check, said: str) -> Finding:
+    """That all nodes have answered with one digest. said: a format for it and its index."""
+    differing = [] if books.has_equal_digests else [f"{name} {digest[:12]}" for name, digest in books.digests.items()]
+    return finding(claim, [*books.unreachable, *differing], said.format(min(books.digests.values())[:16], books.index))
+
+
+def some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _SHOWN_MAX:,} more" if len(names) > _SHOWN_MAX else ""
+    return ", ".join(names[:_SHOWN_MAX]) + more
+
+
+def ledger_size(address: str, certificate: Path | None = None) -> LedgerSize:
+    """That of the node at this client address. Raises NotCommitted if it does not answer."""
+    status = Witness(address, certificate).ask(Operations.status, Request())
+    return LedgerSize(status.accounts, status.transfers)
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """missing: the numbers of the payments that were answered as made and are not in the books of every node."""
+    """missing: the numbers of the payments that were answered as made and are not in the ledger of every node."""
 
     findings: list[Finding]
     missing: list[int]
 
     def summary(self, claim: str, said: str) -> Finding:
         """All findings in one."""
-        return _finding(claim, [f"{one.claim}: {one.found}" for one in self.findings if not one.is_good], said)
-
-
-@dataclass(slots=True)
-class _Books:
-    """What one node has of the payers' transfers, by their numbers. wrong: with another content than was sent."""
-
-    missing: list[int]
-    wrong: list[int]
-    debits: dict[str, int]
-    credits: dict[str, int]
-    accounts: Sequence[AccountRecord | None]
-
-    @property
-    def unequal(self) -> list[str]:
-        """The accounts whose sums are not those of the transfers."""
-        found = {
-            account.id: (account.debits_posted, account.credits_posted, account.debits_pending, account.credits_pending)
-            for account in self.accounts
-            if account is not None
-        }
-        return [name for name in self.debits if found.get(name) != (self.debits[name], self.credits[name], 0, 0)]
+        return finding(claim, [f"{one.claim}: {one.found}" for one in self.findings if not one.is_good], said)
 
 
 def judge(
     nodes: Mapping[str, str], payers: Payers, *, until_ns: int | None = None, certificate: Path | None = None
 ) -> Verdict:
-    """Compare the books of the nodes at these client addresses (by name) with what the payers were told.
+    """Compare the ledger of the nodes at these client addresses (by name) with what the payers were told.
 
-    until_ns: the ledger time at which restored books end; what was acknowledged later may be missing.
+    until_ns: the ledger time at which a restored ledger ends; what was acknowledged later may be missing.
     Raises NotCommitted if a node does not answer.
     """
+
+    def hear(address: str) -> tuple[Tally, list[str]]:
+        witness = Witness(address, certificate)
+        tally = Tally().hear(witness, payers, range(payers.sent))
+        return tally, tally.unequal(payers.accounts, witness.accounts(payers.accounts))
+
     # Once this has seen all nodes at one log entry, each has applied what was acknowledged before.
-    common = list(_common(nodes, certificate))
-    seen = ask_all(nodes, lambda address: _read(address, payers, certificate))
-    missing = sorted({number for books in seen.values() for number in books.missing})
+    books = check_books(nodes, deadline_s=_SAME_INDEX_WITHIN_S, certificate=certificate)
+    seen = ask_all(nodes, hear)
+    missing = sorted({int(name.rpartition(":")[2]) for tally, _ in seen.values() for name in tally.missing})
     lost = [number for number in missing if until_ns is None or (payers.acknowledged_at(number) or 0) <= until_ns]
-    claim = "every acknowledged payment is in the ledger"
-    if until_ns is not None:
-        claim += " up to its recovery point"
-    wrong = [f"{name}: {payers.transfer(number).id}" for name, books in seen.items() for number in books.wrong]
-    unequal = [f"{name}: {account}" for name, books in seen.items() for account in books.unequal]
+    claim = "every acknowledged payment is in the ledger" + ("" if until_ns is None else " up to its recovery point")
+    altered = [f"{node}: {name}" for node, (tally, _) in seen.items() for name in tally.altered]
+    unequal = [f"{node}: {name}" for node, (_, accounts) in seen.items() for name in accounts]
     present = sum(1 for _ in payers.acknowledged()) - len(missing)
+    unbalanced = [f"{node.name}: {line.currency}" for node in books.nodes for line in node.unbalanced]
+    sums = f"the sums of {len(payers.accounts)} accounts are those of the payments"
     findings = [
-        _finding(claim, [payers.transfer(number).id for number in lost], f"{present:,} on each of {len(nodes)} nodes"),
-        _finding("each says what was sent", wrong, "accounts and amounts equal"),
-        _finding(
-            "none is there twice", unequal, f"the sums of {len(payers.accounts)} accounts are those of the payments"
-        ),
-        _finding("no payment was refused", list(payers.refusals.values()), "all were in order"),
-        *common,
+        finding(claim, [payers.transfer(number).id for number in lost], f"{present:,} on each of {len(nodes)} nodes"),
+        finding("each says what was sent", altered, "accounts and amounts equal"),
+        finding("none is there twice", unequal, sums),
+        finding("no payment was refused", list(payers.refusals.values()), "all were in order"),
+        finding("debits equal credits", unbalanced, "in every currency, on every node"),
+        same_ledger("the ledger is the same on every node", books, "digest {} at log entry {:,}"),
     ]
     return Verdict(findings, missing)
-
-
-def ledger_size(address: str, certificate: Path | None = None) -> LedgerSize:
-    """That of the node at this client address. Raises NotCommitted if it does not answer."""
-    status = ask_patiently(address, Operations.status, Request(), certificate=certificate)
-    return LedgerSize(status.accounts, status.transfers)
-
-
-def _common(nodes: Mapping[str, str], certificate: Path | None) -> Iterator[Finding]:
-    books = check_books(nodes, deadline_s=_SAME_INDEX_WITHIN_S, certificate=certificate)
-    unbalanced = [f"{node.name}: {line.currency}" for node in books.nodes for line in node.unbalanced]
-    yield _finding("debits equal credits", unbalanced, "in every currency, on every node")
-    differing = [] if books.has_equal_digests else [f"{name} {digest[:12]}" for name, digest in books.digests.items()]
-    equal = f"digest {next(iter(books.digests.values()))[:16]} at log entry {books.index:,}"
-    yield _finding("the ledger is the same on every node", [*books.unreachable, *differing], equal)
-
-
-def _finding(claim: str, wrong: Sequence[str], said: str) -> Finding:
-    if not wrong:
-        return Finding(claim, True, said)
-    more = f" and {len(wrong) - _SHOWN_MAX:,} more" if len(wrong) > _SHOWN_MAX else ""
-    return Finding(claim, False, f"not so: {', '.join(wrong[:_SHOWN_MAX])}{more}")
-
-
-def _read(address: str, payers: Payers, certificate: Path | None) -> _Books:
-    names = payers.accounts
-    accounts = ask_patiently(address, Operations.lookup_accounts, Lookup(names, read="local"), certificate=certificate)
-    books = _Books([], [], dict.fromkeys(names, 0), dict.fromkeys(names, 0), accounts)
-    for first in range(0, payers.sent, _ASKED_AT_A_TIME):
-        numbers = range(first, min(first + _ASKED_AT_A_TIME, payers.sent))
-        asked = Lookup([payers.transfer(number).id for number in numbers], read="local")
-        records = ask_patiently(address, Operations.lookup_transfers, asked, certificate=certificate)
-        for number, record in zip(numbers, records, strict=True):
-            _enter(books, payers, number, record)
-    return books
-
-
-def _enter(books: _Books, payers: Payers, number: int, record: TransferRecord | None) -> None:
-    if record is None:
-        if payers.acknowledged_at(number) is not None:
-            books.missing.append(number)
-        return
-    sent = payers.transfer(number)
-    amount = sent.amount or 0
-    if (record.debit_account, record.credit_account, record.amount) != (
-        sent.debit_account,
-        sent.credit_account,
-        amount,
-    ):
-        books.wrong.append(number)
-    books.debits[sent.debit_account] += amount
-    books.credits[sent.credit_account] += amount

@@ -1,7 +1,7 @@
-"""The load of a drill: payers that never give up, and remember what they were told.
+"""The load of a drill or of the dashboard: payers that never give up, and remember what they were told.
 
 They run on an event loop in a thread of their own, so that a drill can break things and wait meanwhile. `judge`
-compares what they were told with the books.
+compares what they were told with the ledger.
 """
 
 import asyncio
@@ -12,11 +12,12 @@ import time
 from array import array
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future
+from contextlib import suppress
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self
 
-from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
+from raftpay.client import AsyncClient
+from raftpay.drills.load import Generator, Place, Schedule, run_load
 from raftpay.drills.picture.timeline import Ack
 from raftpay.errors import LocalClusterError
 from raftpay.ledger import Account, Transfer
@@ -27,22 +28,20 @@ BATCH: Final = 5
 SILENCE_MAX_S: Final = 45.0
 # As long as allowed, so that journals grow.
 _REFERENCE: Final = "r" * 140
-_DEADLINE_S: Final = 30.0
-# After an error that came at once.
-_PAUSE_S: Final = 0.02
 _OPEN: Final = 0
 _REFUSED: Final = -1
 
 
-class Payers:
-    """Pay within the context, each batch until it is answered. Before that the accounts are opened.
+class Payers(Generator):
+    """Pay within the context, or from `start` on, each batch until it is answered. First the accounts are opened.
 
     What a transfer says follows from its number, so only answers have to be remembered.
 
     name: begins the ids of all accounts and transfers; None for one that no other drill has.
-    pause_s: how long each payer waits between two batches, to leave room for others.
+    per_s: payments a second, of all payers together; None for as many as the cluster answers.
+    tasks: how many payers there are. batch: payments in each call. acks_max: older `acks` than so many may be dropped.
 
-    acks: each answered batch. refusals: the first of each kind.
+    acks: each answered batch. answered, refused: how many payments. refusals: the first of each kind.
     _answers: by the transfer's number: its ledger time as the payer was told it, or one of the constants above.
     """
 
@@ -52,31 +51,33 @@ class Payers:
         *,
         name: str | None = None,
         currency: str = "EUR",
-        pause_s: float = 0.0,
+        per_s: float | None = None,
+        tasks: int = TASKS,
+        batch: int = BATCH,
+        acks_max: float = math.inf,
         certificate: Path | None = None,
     ) -> None:
-        self._addresses, self._certificate = list(addresses), certificate
+        schedule = Schedule(math.inf, None if per_s is None else per_s / batch, clock=time.monotonic)
+        super().__init__(Place(list(addresses), certificate), schedule, tasks)
         self._name, self.currency = name or f"drill-{secrets.token_hex(4)}", currency
-        self._pause_s = pause_s
+        self._batch, self._acks_max, self._is_paced = batch, acks_max, per_s is not None
         self.acks: list[Ack] = []
+        self.answered = self.refused = 0
         self.refusals: dict[str, str] = {}
         self._answers = array("q")
         self._progress = threading.Condition()
-        self._is_over = threading.Event()
         self._ended: Future[None] = Future()
+        self._abandoned: Future[None] = Future()
         # A daemon: whatever interrupts a drill, it does not keep the process from ending.
         self._thread = threading.Thread(target=self._live, name="raftpay-payers", daemon=True)
-        # Set by that thread; None before it has begun and after its end.
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._work: asyncio.Task[None] | None = None
 
-    def __enter__(self) -> Self:
+    def start(self) -> Self:
         self._thread.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    __enter__ = start
+
+    def __exit__(self, *_: object) -> None:
         self.abandon()
 
     # --- what was sent, and what was answered
@@ -101,9 +102,9 @@ class Payers:
         """Transfers have the numbers from 0 up to this one."""
         return len(self._answers)
 
-    def open(self) -> list[int]:
-        """The numbers of the transfers that were sent and not answered, so that they may be in the books or not."""
-        return [number for number, answer in enumerate(self._answers) if answer == _OPEN]
+    def open(self, first: int = 0) -> list[int]:
+        """The numbers of the transfers that were sent and not answered, so that they may be in the ledger or not."""
+        return [number for number, answer in enumerate(self._answers[first:], first) if answer == _OPEN]
 
     def acknowledged_at(self, number: int) -> int | None:
         """The ledger time of a transfer that was answered as made, or a later one if it was sent again."""
@@ -121,22 +122,21 @@ class Payers:
         for a while.
         """
         now = time.monotonic()
-        end_s, silent_s, seen = now + at_most_s, now + SILENCE_MAX_S, self._answered()
+        end_s, silent_s, seen = now + at_most_s, now + SILENCE_MAX_S, self.answered
         target = seen + count
         with self._progress:
-            while self._answered() < target and now < end_s and not self._ended.done():
+            while self.answered < target and now < end_s and not self._ended.done():
                 self._progress.wait(min(end_s, silent_s) - now)
                 now = time.monotonic()
-                if self._answered() > seen:
-                    seen, silent_s = self._answered(), now + SILENCE_MAX_S
+                if self.answered > seen:
+                    seen, silent_s = self.answered, now + SILENCE_MAX_S
                 elif now >= silent_s:
                     raise LocalClusterError(f"no payment was answered for {SILENCE_MAX_S:g} s")
-        if self._ended.done():
-            self._ended.result()
+        self.check()
 
     def finish(self) -> None:
         """Send nothing new, and wait until everything is answered. Raises LocalClusterError if it is not."""
-        self._is_over.set()
+        self.stop()
         try:
             self._ended.result(SILENCE_MAX_S)
         except TimeoutError as error:
@@ -144,22 +144,45 @@ class Payers:
 
     def abandon(self) -> None:
         """Give up: what is not answered yet may have happened or not."""
-        self._is_over.set()
-        if self._loop is not None and self._work is not None:
-            self._loop.call_soon_threadsafe(self._work.cancel)
+        self._abandoned.cancel()
         self._thread.join()
 
+    def check(self) -> None:
+        """Raises the error that has ended the payers, if one has."""
+        if self._ended.done():
+            self._ended.result()
+
     # --- on the payers' own loop
+
+    async def _pay(self, client: AsyncClient) -> None:
+        while (began_s := await self._schedule.turn()) is not None:
+            self._answers.extend([_OPEN] * self._batch)
+            await self._see_through(self._create, client, range(self.sent - self._batch, self.sent), began_s)
+
+    async def _create(self, client: AsyncClient, numbers: range) -> int:
+        outcomes = await client.create_transfers([self.transfer(number) for number in numbers])
+        for number, outcome in zip(numbers, outcomes, strict=True):
+            self._answers[number] = outcome.timestamp if outcome.is_ok else _REFUSED
+            if not outcome.is_ok:
+                self.refused += 1
+                self.refusals.setdefault(outcome.result.name, outcome.result.sentence)
+        return len(numbers)
+
+    def _note(self, began_s: float, done: int) -> None:
+        with self._progress:
+            now_s = time.monotonic()
+            self.acks.append(Ack(now_s, done, now_s - began_s))
+            self.answered += done
+            if len(self.acks) > 2 * self._acks_max:
+                del self.acks[: len(self.acks) // 2]
+            self._progress.notify_all()
 
     def _account(self, number: int) -> str:
         return f"{self._name}:a{number}"
 
-    def _answered(self) -> int:
-        return len(self.acks) * BATCH
-
     def _live(self) -> None:
         try:
-            asyncio.run(self._run())
+            run_load(self._run(), is_paced=self._is_paced)
         except BaseException as error:  # noqa: BLE001 - whoever waits for the payers raises it
             self._ended.set_exception(error)
         else:
@@ -168,38 +191,13 @@ class Payers:
             self._progress.notify_all()
 
     async def _run(self) -> None:
-        self._loop, self._work = asyncio.get_running_loop(), asyncio.create_task(self._pay_all())
-        if self._is_over.is_set():
-            self._work.cancel()
-        try:
-            await self._work
-        except asyncio.CancelledError:
-            assert self._is_over.is_set()
-        finally:
-            self._loop = None
+        work = asyncio.create_task(self._pay_all())
+        asyncio.wrap_future(self._abandoned).add_done_callback(lambda _: work.cancel())
+        with suppress(asyncio.CancelledError):
+            await work
 
     async def _pay_all(self) -> None:
-        async with AsyncClient(self._addresses, deadline_s=_DEADLINE_S, certificate=self._certificate) as client:
+        async with self.place.client() as client:
             await client.create_accounts([Account(account, self.currency) for account in self.accounts])
-            await asyncio.gather(*(self._pay(client) for _ in range(TASKS)))
-
-    async def _pay(self, client: AsyncClient) -> None:
-        while not self._is_over.is_set():
-            first, sent_s, outcomes = len(self._answers), time.monotonic(), None
-            self._answers.extend([_OPEN] * BATCH)
-            batch = [self.transfer(number) for number in range(first, first + BATCH)]
-            while outcomes is None:
-                try:
-                    outcomes = await client.create_transfers(batch)
-                except (NotCommitted, OutcomeUnknown):
-                    # The same batch under the same ids, for as long as it takes: that is what the errors promise.
-                    await asyncio.sleep(_PAUSE_S)
-            for number, outcome in enumerate(outcomes, first):
-                self._answers[number] = outcome.timestamp if outcome.is_ok else _REFUSED
-                if not outcome.is_ok:
-                    self.refusals.setdefault(outcome.result.name, outcome.result.sentence)
-            with self._progress:
-                now_s = time.monotonic()
-                self.acks.append(Ack(now_s, BATCH, now_s - sent_s))
-                self._progress.notify_all()
-            await asyncio.sleep(self._pause_s)
+        self._schedule.skip_backlog()
+        await self._generate()

@@ -11,8 +11,7 @@ from typing import Final
 
 from raftpay.client import Client
 from raftpay.config import ClusterConfig, load, render_local
-from raftpay.drills.demo.books import Finding
-from raftpay.drills.judge import judge, ledger_size
+from raftpay.drills.judge import Finding, judge, ledger_size
 from raftpay.drills.payers import Payers
 from raftpay.drills.report import Course, payments
 from raftpay.errors import NotCommitted

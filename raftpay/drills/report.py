@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 import raftpay
-from raftpay.drills.demo.books import Finding
+from raftpay.drills.judge import Finding, LedgerSize
 from raftpay.drills.payers import Payers
 from raftpay.drills.picture.timeline import (
     Ack,
@@ -50,11 +50,6 @@ class Payments(Struct, frozen=True):
 
     count: int
     sums: dict[str, int]
-
-
-class LedgerSize(Struct, frozen=True):
-    accounts: int
-    transfers: int
 
 
 class Strike(Struct, frozen=True):

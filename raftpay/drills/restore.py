@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.client import NodeStatus
-from raftpay.drills.demo.books import Finding
+from raftpay.drills.judge import Finding, LedgerSize
 from raftpay.drills.payers import Payers
 from raftpay.drills.recovering import account_for, fill, lose, recovered, wait_backed_up
-from raftpay.drills.report import Course, LedgerSize, Payments
+from raftpay.drills.report import Course, Payments
 from raftpay.ledger import TransferQuery
 from raftpay.ledger.window import WindowSizes
 from raftpay.local.cluster import LocalCluster

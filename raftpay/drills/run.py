@@ -3,8 +3,8 @@
 from collections.abc import Callable
 from pathlib import Path
 
-from raftpay.drills.demo.books import Finding
 from raftpay.drills.folder import CLUSTERS_NAME, drill_folder, save
+from raftpay.drills.judge import Finding
 from raftpay.drills.report import Course, Report, conclude
 from raftpay.errors import ConfigError, RaftpayError
 

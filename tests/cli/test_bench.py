@@ -12,7 +12,7 @@ import pytest
 
 from raftpay import AccountsQuery, Client, OperatorAction
 from raftpay.drills.bench.books import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS
-from raftpay.drills.bench.record import WARM_UP_S
+from raftpay.drills.load import WARM_UP_S
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.cli.test_root import raftpay

@@ -7,8 +7,8 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from raftpay.drills.demo.books import Finding
 from raftpay.drills.demo.result import Failure, Latency, Rates, Result, Setting
+from raftpay.drills.judge import Finding
 from raftpay.drills.picture.timeline import Mark, MarkKind, Series, Span
 from raftpay.ledger import CurrencyTotals
 from raftpay_cli.demo import shown

@@ -10,9 +10,9 @@ from click.testing import CliRunner
 from rich.console import Console
 
 from raftpay.client import NodeStatus, PeerInfo
-from raftpay.drills.demo.books import Finding
 from raftpay.drills.folder import drill_folder, save
 from raftpay.drills.history import FOLDER_NAME, JSON_NAME
+from raftpay.drills.judge import Finding
 from raftpay.drills.report import Course, conclude
 from raftpay.operations import EpochInfo, ShippingInfo
 from raftpay.ops.members import ClusterView, SeenNode

@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from raftpay.drills.demo.books import Finding
 from raftpay.drills.folder import CLUSTERS_NAME, PAGE_NAME
 from raftpay.drills.history import history
+from raftpay.drills.judge import Finding
 from raftpay.drills.page import render_page
 from raftpay.drills.picture.timeline import Ack, Span
 from raftpay.drills.report import Course, LedgerSize, Payments, Report, Strike, conclude

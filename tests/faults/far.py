@@ -19,7 +19,8 @@ from raftpay.addresses import split_address
 from raftpay.client import Client
 from raftpay.config import load
 from raftpay.drills.bench.books import CURRENCY, account_id
-from raftpay.drills.bench.loads import LOADS, Payers, Place, run_load
+from raftpay.drills.bench.loads import LOADS, Payers
+from raftpay.drills.load import Place, run_load
 from raftpay.ledger import Account
 from raftpay.ops.found import found
 from tests.deployed import DEADLINE_S, HOSTS, deployed

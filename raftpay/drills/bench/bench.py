@@ -9,9 +9,10 @@ from typing import Final
 
 from raftpay.client import AsyncClient, NodeStatus
 from raftpay.drills.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing, settle
-from raftpay.drills.bench.loads import Load, Payers, Place
+from raftpay.drills.bench.loads import Load, Payers
 from raftpay.drills.bench.record import Record
 from raftpay.drills.bench.result import NodeUse, Result, Run
+from raftpay.drills.load import Place
 from raftpay.drills.picture.timeline import Mark, MarkKind
 from raftpay.errors import ClientError, Rejected
 

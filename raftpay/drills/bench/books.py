@@ -70,10 +70,4 @@ async def settle(client: AsyncClient) -> int:
 
 
 async def _accounts(client: AsyncClient) -> list[AccountRecord]:
-    found: list[AccountRecord] = []
-    cursor: str | None = ""
-    while cursor is not None:
-        page = await client.list_accounts(AccountsQuery(PREFIX, limit=BATCH_EVENTS_MAX, cursor=cursor))
-        found += page.items
-        cursor = page.cursor or None
-    return found
+    return [account async for account in client.iter_accounts(AccountsQuery(PREFIX, limit=BATCH_EVENTS_MAX))]

@@ -1,22 +1,14 @@
-"""When calls begin, and what became of them.
+"""What became of the calls of a bench: counts and latencies by slice of time, in little memory."""
 
-A latency counts from when the call was to begin. Without a rate that is when it did: each payer calls again once it has
-its answer, so a pause of the cluster delays one call of each payer. With a rate the calls are planned beforehand, and
-those that a pause holds up count from their planned time, whether they could be sent by then or not.
-"""
-
-import asyncio
-import time
 from collections import Counter
-from collections.abc import Callable
 from typing import Final
 
 from msgspec import Struct
 
+from raftpay.drills.load import Schedule
 from raftpay.drills.picture.latencies import Latencies, merged, percentile_ms, step_of
 from raftpay.drills.picture.timeline import bucket_for
 
-WARM_UP_S: Final = 0.5
 # As many as a picture can show.
 _SLICES_MAX: Final = 240
 
@@ -41,51 +33,6 @@ class Percentiles(Struct, frozen=True):
     p99: float | None
     p999: float | None
     max: float | None
-
-
-class Schedule:
-    """When the calls of all payers begin: after a warm-up, for so many seconds.
-
-    calls_per_s: of all payers together; None if each calls again as soon as it has its answer. clock: in seconds.
-    """
-
-    def __init__(
-        self, seconds: float, calls_per_s: float | None = None, *, clock: Callable[[], float] = time.perf_counter
-    ) -> None:
-        self.clock = clock
-        self._next_s = clock()
-        self._interval_s = None if calls_per_s is None else 1 / calls_per_s
-        self.begin_s = self._next_s + WARM_UP_S
-        self.end_s = self.begin_s + seconds
-
-    def is_over(self) -> bool:
-        return self.clock() >= self.end_s
-
-    def stop(self) -> None:
-        self.end_s = min(self.end_s, self.clock())
-
-    async def turn(self) -> float | None:
-        """Wait for the next call's turn. Returns when it was to begin, or None if there are no more."""
-        now_s = self.clock()
-        if now_s >= self.end_s:
-            return None
-        if self._interval_s is None:
-            return now_s
-        planned_s = self._next_s
-        if planned_s >= self.end_s:
-            return None
-        self._next_s += self._interval_s
-        if planned_s > now_s:
-            await asyncio.sleep(planned_s - now_s)
-        return planned_s if planned_s < self.end_s else None
-
-    def missed(self) -> list[float]:
-        """The planned times of calls that could not be sent before the end."""
-        missed = []
-        while self._interval_s is not None and self._next_s < self.end_s:
-            missed.append(self._next_s)
-            self._next_s += self._interval_s
-        return missed
 
 
 class Record:

@@ -23,7 +23,6 @@ DRAWN_MIN: Final = 200_003
 
 _F: Final = TransferFlag
 _R: Final = CreateTransferResult
-_AGAIN: Final = bytes.maketrans(bytes([_R.CREATED, _R.EXCEEDS_CREDITS]), bytes([_R.EXISTS, _R.ID_ALREADY_FAILED]))
 _VARIANT: Final = bytes.maketrans(b"0123456789abcdef", b"89ab" * 4)
 _UUID: Final = b"xxxxxxxx-xxxx-4xxx-yxxx-xxxxxxxxxxxx "
 
@@ -48,16 +47,18 @@ class Batch:
     expected: bytes
     holds: Sequence[Transfer] = ()
 
-    def wrong(self, numbers: bytes) -> list[tuple[CreateTransferResult, CreateTransferResult]]:
-        """The results that differ from those expected, each with the expected one. The batch may have been resent."""
-        if numbers in (self.expected, self.expected.translate(_AGAIN)):
-            return []
-        return [(_R(found), _R(due)) for found, due in zip(numbers, self.expected, strict=True) if found != due]
-
     def closing(self) -> "Batch":
         """The batch that ends a load after this one: it voids the holds."""
         voids = _settle(self.holds, _F.VOID_PENDING)
         return Batch(voids, bytes(len(voids)))
+
+
+def drawn_sides(dice: random.Random, accounts: int, count: int) -> tuple[Iterator[str], Iterator[str]]:
+    """Debit and credit accounts that differ. They repeat after `count` pairs: drawing takes longer than applying."""
+    names = [account_id(number) for number in range(accounts)]
+    debits, distances = dice.choices(range(accounts), k=count), dice.choices(range(1, accounts), k=count)
+    credits = [names[debit - distance] for debit, distance in zip(debits, distances, strict=True)]
+    return itertools.cycle([names[debit] for debit in debits]), itertools.cycle(credits)
 
 
 class Orders:
@@ -65,11 +66,8 @@ class Orders:
 
     def __init__(self, accounts: int) -> None:
         dice, count = random.Random(1), max(min(DRAWN_MIN, 100 * accounts + 1), 2 * accounts)
-        names = [account_id(number) for number in range(accounts)]
-        debits, distances = dice.choices(range(accounts), k=count), dice.choices(range(1, accounts), k=count)
         self._columns = (
-            itertools.cycle([names[debit] for debit in debits]),
-            itertools.cycle([names[debit - distance] for debit, distance in zip(debits, distances, strict=True)]),
+            *drawn_sides(dice, accounts, count),
             itertools.cycle(dice.choices(MERCHANTS, [1 / rank for rank in range(1, len(MERCHANTS) + 1)], k=count)),
             itertools.cycle(dice.choices(range(100, 10_000), k=count)),
             itertools.cycle([f"order {number}" for number in dice.choices(range(10**9, 10**10), k=count)]),

@@ -1,4 +1,4 @@
-"""The proof: compares what the nodes have with the file of payments and nothing else.
+"""The proof: has the judge compare what the nodes have with the file of payments and nothing else.
 
 `read_sheet` reads the file independently (with the csv module, not the reader of `raftpay pay`) and separates the lines
 that must be paid from those that must be refused. `observe` asks single nodes what they have, without the client
@@ -6,36 +6,16 @@ library. `prove` compares the two, and is pure. Nothing relies on what the payin
 """
 
 import csv
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
 from pathlib import Path
-from typing import Final, NamedTuple
 
-from msgspec import Struct
-
-from raftpay.errors import NotCommitted
-from raftpay.ledger import AccountRecord, AccountsQuery, CurrencyTotals, Page, TransferQuery, TransferRecord
-from raftpay.operations import Lookup, OfAccounts, OfTransfers, Operations
+from raftpay.drills.judge import Finding, Line, Tally, Witness, finding, ledger_size, same_ledger, some, too_many
+from raftpay.ledger import AccountRecord, TransferRecord
 from raftpay.ops.check import Check, check_books
-from raftpay.ops.probe import PATIENCE_S, ask_patiently, probe
 from raftpay.payments import money
 from raftpay.payments.register import FILES
-
-# Ids per request and transfers per page: some 700 KiB per answer.
-_ASKED_AT_A_TIME: Final = 2_000
-_SHOWN_MAX: Final = 3
-
-
-class Line(NamedTuple):
-    """A payment in the file. amount: minor units."""
-
-    id: str
-    debit_account: str
-    credit_account: str
-    amount: int
-    currency: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,14 +37,6 @@ class Observed:
     notes: int = 0
 
 
-class Finding(Struct, frozen=True):
-    """One claim and whether it holds. found: what was seen, in words."""
-
-    claim: str
-    is_good: bool
-    found: str
-
-
 @dataclass(frozen=True, slots=True)
 class Proof:
     """lost, altered, doubled: how many payments. findings: all checks, in the order of the table."""
@@ -73,10 +45,6 @@ class Proof:
     altered: int
     doubled: int
     findings: list[Finding] = field(default_factory=list)
-
-    @property
-    def is_good(self) -> bool:
-        return all(finding.is_good for finding in self.findings)
 
 
 # --- the file
@@ -130,48 +98,13 @@ def observe(addresses: Mapping[str, str], ids: Sequence[str], *, asked: str, dea
 
     Raises NotCommitted if a node does not answer.
     """
-    address = addresses[asked]
-    looked_up: list[TransferRecord | None] = []
-    for some in _portions(ids):
-        found = ask_patiently(address, Operations.lookup_transfers, Lookup(some, read="local"))
-        looked_up += found
-    walked, notes = list[str](), 0
-    for page in _transfer_pages(address):
-        payments = [transfer.id for transfer in page.items if transfer.debit_account != FILES]
-        walked += payments
-        notes += len(page.items) - len(payments)
-    accounts = [account for page in _account_pages(address) for account in page.items]
-    counts = {}
-    for name, place in addresses.items():
-        status = probe(place, timeout_s=PATIENCE_S)
-        if status is None:
-            raise NotCommitted(f"{name} ({place}) does not say how many transfers it has")
-        counts[name] = status.transfers
-    return Observed(looked_up, walked, accounts, counts, check_books(addresses, deadline_s=deadline_s), notes)
-
-
-def _portions(ids: Sequence[str]) -> Iterator[list[str]]:
-    rest = iter(ids)
-    while some := list(islice(rest, _ASKED_AT_A_TIME)):
-        yield some
-
-
-def _transfer_pages(address: str) -> Iterator[Page[TransferRecord]]:
-    cursor: str | None = ""
-    while cursor is not None:
-        query = TransferQuery(limit=_ASKED_AT_A_TIME, cursor=cursor)
-        page = ask_patiently(address, Operations.query_transfers, OfTransfers(query, read="local"))
-        yield page
-        cursor = page.cursor or None
-
-
-def _account_pages(address: str) -> Iterator[Page[AccountRecord]]:
-    cursor: str | None = ""
-    while cursor is not None:
-        query = AccountsQuery(limit=_ASKED_AT_A_TIME, cursor=cursor)
-        page = ask_patiently(address, Operations.list_accounts, OfAccounts(query, read="local"))
-        yield page
-        cursor = page.cursor or None
+    node = Witness(addresses[asked])
+    walked, notes = list[str](), list[str]()
+    for transfer in node.walk():
+        (notes if transfer.debit_account == FILES else walked).append(transfer.id)
+    counts = {name: ledger_size(address).transfers for name, address in addresses.items()}
+    books = check_books(addresses, deadline_s=deadline_s)
+    return Observed(list(node.transfers(ids)), walked, list(node.all_accounts()), counts, books, len(notes))
 
 
 # --- the comparison
@@ -185,40 +118,31 @@ def prove(sheet: Sheet, refused: Mapping[str, str], observed: Observed, *, flawe
     """
     lines = sheet.lines
     held = dict(zip(sheet.ids, observed.looked_up, strict=True))
-    lost = [line.id for line in lines if held[line.id] is None]
-    altered = [line.id for line in lines if (found := held[line.id]) is not None and not _is_same(line, found)]
-    known = {line.id for line in lines}
-    # A second copy with the same id, or one with an id that is not in the file, or of a line that must be refused.
-    doubled = [name for name, times in Counter(observed.walked).items() if times > 1 or name not in known]
+    tally, known = Tally(), {line.id for line in lines}
+    for line in lines:
+        tally.enter(line, held[line.id])
+        tally.count(line)
+    lost, altered = tally.missing, tally.altered
+    # Also a line that must be refused is one too many.
+    doubled = too_many(observed.walked, known)
+    names = dict.fromkeys([*(account.id for account in observed.accounts), *tally.debits, *tally.credits])
+    unequal = tally.unequal(names, observed.accounts)
     findings = [
-        _finding("every payment is there", lost, f"{len(lines):,} of {len(lines):,} looked up and found", "lost"),
-        _finding("each as the file has it", altered, "accounts, amounts and currencies equal", "differ"),
-        _finding("none is there twice", doubled, f"{len(observed.walked):,} transfers walked, all known", "too many"),
+        finding("every payment is there", lost, f"{len(lines):,} of {len(lines):,} looked up and found", "lost"),
+        finding("each as the file has it", altered, "accounts, amounts and currencies equal", "differ"),
+        finding("none is there twice", doubled, f"{len(observed.walked):,} transfers walked, all known", "too many"),
         _counts({name: count - observed.notes for name, count in observed.counts.items()}, len(known)),
         _refusals(sheet.flawed, refused, held, flawed=flawed),
-        _balances(lines, observed.accounts),
-        *_books(lines, observed),
+        finding("balances = sums of the file", unequal, f"{len(names):,} accounts recomputed, all equal", "differ"),
+        _trial_balances(lines, observed.books),
+        same_ledger("digests equal on every node", observed.books, "{} at index {:,}"),
     ]
     return Proof(len(lost), len(altered), len(doubled), findings)
 
 
-def _is_same(line: Line, found: TransferRecord) -> bool:
-    return line == (found.id, found.debit_account, found.credit_account, found.amount, found.currency)
-
-
-def _finding(claim: str, wrong: Sequence[str], said: str, fault: str) -> Finding:
-    """A claim that nothing is wrong. wrong: the names of what is."""
-    return Finding(claim, not wrong, said if not wrong else f"{len(wrong):,} {fault}: {_some(wrong)}")
-
-
-def _some(names: Iterable[str]) -> str:
-    shown = list(names)
-    return ", ".join(shown[:_SHOWN_MAX]) + (" …" if len(shown) > _SHOWN_MAX else "")
-
-
 def _counts(counts: Mapping[str, int], distinct: int) -> Finding:
     wrong = [f"{name} has {count:,}" for name, count in counts.items() if count != distinct]
-    said = f"{distinct:,} on each of {len(counts)} nodes" if not wrong else f"{_some(wrong)}; expected {distinct:,}"
+    said = f"{distinct:,} on each of {len(counts)} nodes" if not wrong else f"{some(wrong)}; expected {distinct:,}"
     return Finding("transfers = distinct payment ids", not wrong, said)
 
 
@@ -232,54 +156,20 @@ def _refusals(
     }
     reasons = ", ".join(f"{count} {result}" for result, count in sorted(Counter(refused.values()).items()))
     said = f"{len(refused):,} of {flawed:,} expected" + (f": {reasons}" if reasons else "")
-    said += "".join(f"; {fault}: {_some(names)}" for fault, names in faults.items() if names)
+    said += "".join(f"; {fault}: {some(names)}" for fault, names in faults.items() if names)
     is_good = len(refused) == flawed and not any(faults.values())
     return Finding("flawed lines are refused, no others", is_good, said)
 
 
-def _balances(paid: Sequence[Line], accounts: Sequence[AccountRecord]) -> Finding:
-    """Each account's sums, recomputed from the file."""
-    debits: defaultdict[str, int] = defaultdict(int)
-    credits: defaultdict[str, int] = defaultdict(int)
-    for line in paid:
-        debits[line.debit_account] += line.amount
-        credits[line.credit_account] += line.amount
-    found = {
-        account.id: (account.debits_posted, account.credits_posted, account.debits_pending, account.credits_pending)
-        for account in accounts
-    }
-    names = dict.fromkeys([*found, *debits, *credits])
-    wrong = [name for name in names if found.get(name) != (debits[name], credits[name], 0, 0)]
-    return _finding("balances = sums of the file", wrong, f"{len(names):,} accounts recomputed, all equal", "differ")
-
-
-def _books(paid: Sequence[Line], observed: Observed) -> Iterator[Finding]:
-    """The trial balance on every node, compared with the file, and the digests."""
-    books = observed.books
+def _trial_balances(paid: Sequence[Line], books: Check) -> Finding:
+    """The trial balance on every node, compared with the file."""
     sums: Counter[str] = Counter()
     for line in paid:
         sums[line.currency] += line.amount
     wrong = [f"{name} (no answer)" for name in books.unreachable]
     for node in books.nodes:
-        totals = [] if node.totals is None else node.totals.totals
-        found = {
-            line.currency: line for line in totals if line.debits_posted or line.credits_posted or sums[line.currency]
-        }
-        for currency in sorted({*found, *sums}):
-            if not _is_balanced_at(found.get(currency), sums[currency]):
-                wrong.append(f"{node.name} {currency}")
-    yield _finding(
-        "ledger balanced on every node", wrong, f"{len(books.nodes)} nodes, {len(sums)} currencies", "unbalanced"
-    )
-    equal = books.has_equal_digests and not books.unreachable
-    shown = ", ".join(f"{name} {digest[:12]}" for name, digest in books.digests.items())
-    said = (
-        f"{next(iter(books.digests.values()))[:16]} at index {books.index:,}"
-        if equal
-        else f"{shown} at {books.index:,}"
-    )
-    yield Finding("digests equal on every node", equal, said)
-
-
-def _is_balanced_at(line: CurrencyTotals | None, expected: int) -> bool:
-    return line is not None and line.is_balanced and line.debits_posted == expected
+        posted = Counter({line.currency: line.debits_posted for line in node.totals.totals} if node.totals else {})
+        unequal = {*(posted - sums), *(sums - posted), *(line.currency for line in node.unbalanced)}
+        wrong += [f"{node.name} {currency}" for currency in sorted(unequal)]
+    said = f"{len(books.nodes)} nodes, {len(sums)} currencies"
+    return finding("ledger balanced on every node", wrong, said, "unbalanced")

@@ -9,8 +9,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from raftpay.drills.demo.books import Finding, Proof
+from raftpay.drills.demo.books import Proof
 from raftpay.drills.demo.failover import Moments
+from raftpay.drills.judge import Finding
 from raftpay.drills.picture.timeline import (
     Ack,
     Mark,

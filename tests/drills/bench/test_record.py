@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from raftpay.drills.bench.record import WARM_UP_S, Record, Schedule
+from raftpay.drills.bench.record import Record
+from raftpay.drills.load import WARM_UP_S, Schedule
 
 
 class Clock:

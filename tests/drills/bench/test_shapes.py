@@ -9,6 +9,7 @@ import pytest
 from raftpay import Account, CreateTransferResult, TransferFlag
 from raftpay.drills.bench.books import CURRENCY, SHAPE_ACCOUNTS, account_id
 from raftpay.drills.bench.shapes import CARDS, MARKETPLACE, MIXED, Batch, Orders, Shape, batches, random_uuids
+from raftpay.drills.judge import wrong_results
 from raftpay.ledger import Command, CreateAccounts, CreateTransfers, Ledger
 
 SECOND = 10**9
@@ -32,7 +33,7 @@ def test_a_ledger_gives_the_expected_results_and_keeps_no_hold(shape: Shape, siz
 
     for batch in (*made, made[-1].closing()):
         assert send(ledger, batch) == batch.expected
-        assert batch.wrong(send(ledger, batch)) == []
+        assert wrong_results(send(ledger, batch), batch.expected) == []
 
     assert [len(batch.transfers) for batch in made[1:]] == [size, size]
     assert [line.debits_pending for line in ledger.trial_balance()] == [0]
@@ -53,7 +54,7 @@ def test_a_repeat_that_pays_again_is_wrong(orders: Orders) -> None:
 
     paid_twice = batch.expected.replace(bytes([CreateTransferResult.EXISTS]), b"\0")
 
-    assert batch.wrong(paid_twice) == [(CreateTransferResult.CREATED, CreateTransferResult.EXISTS)]
+    assert wrong_results(paid_twice, batch.expected) == [(CreateTransferResult.CREATED, CreateTransferResult.EXISTS)]
 
 
 def test_ids_are_random_uuids() -> None:

@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from raftpay.client import TrialBalance
-from raftpay.drills.demo.books import Line, Observed, Proof, Sheet, prove, read_refused, read_sheet
+from raftpay.drills.demo.books import Observed, Proof, Sheet, prove, read_refused, read_sheet
+from raftpay.drills.judge import Line
 from raftpay.ledger import AccountRecord, CurrencyTotals, TransferRecord
 from raftpay.ops.check import Check, NodeBooks
 
@@ -84,7 +85,6 @@ def test_all_holds_when_the_nodes_have_what_the_file_says() -> None:
     proof = prove(SHEET, REFUSED, ALL_WELL, flawed=1)
 
     assert failed(proof) == {}
-    assert proof.is_good
     assert (proof.lost, proof.altered, proof.doubled) == (0, 0, 0)
     assert len(proof.findings) == 8
 
@@ -118,7 +118,7 @@ def test_a_transfer_with_something_changed_is_altered(change: dict[str, object])
         (["p1", "p2", "p2", "p3"], "1 too many: p2"),
         (["p1", "p2", "p3", "another-id"], "1 too many: another-id"),
         (["p1", "p2", "p3", "p4"], "1 too many: p4"),
-        (["p1", "p2", "p3", "x1", "x2", "x3", "x4"], "4 too many: x1, x2, x3 …"),
+        (["p1", "p2", "p3", "x1", "x2", "x3", "x4"], "4 too many: x1, x2, x3 and 1 more"),
     ],
 )
 def test_a_transfer_too_many_is_doubled(walked: list[str], said: str) -> None:
@@ -176,7 +176,7 @@ def test_digests_that_differ_are_shown() -> None:
 
     proof = prove(SHEET, REFUSED, replace(ALL_WELL, books=found), flawed=1)
 
-    assert failed(proof) == {"digests equal on every node": f"n1 {'d' * 12}, n2 {'e' * 12}, n3 {'d' * 12} at 9"}
+    assert failed(proof) == {"digests equal on every node": f"not so: n1 {'d' * 12}, n2 {'e' * 12}, n3 {'d' * 12}"}
 
 
 @pytest.mark.parametrize(

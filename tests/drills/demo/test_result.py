@@ -4,9 +4,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftpay.drills.demo.books import Finding, Proof
+from raftpay.drills.demo.books import Proof
 from raftpay.drills.demo.failover import Moments
 from raftpay.drills.demo.result import Result, Setting, Story, conclude
+from raftpay.drills.judge import Finding
 from raftpay.drills.picture.timeline import Ack, MarkKind, Span
 from raftpay.ops.check import Check, NodeBooks
 
