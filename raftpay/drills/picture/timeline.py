@@ -39,6 +39,14 @@ class Span(Struct, frozen=True):
         return self.end_s - self.start_s
 
 
+class Pace(Struct, frozen=True):
+    """How many payments were answered a second, and how long they took; None if there were none."""
+
+    per_s: float
+    p50_ms: float | None
+    p99_ms: float | None
+
+
 class MarkKind(StrEnum):
     KILLED = "killed"
     ELECTED = "elected"
@@ -124,6 +132,12 @@ def percentile(values: Sequence[float], share: float) -> float | None:
     if not values:
         return None
     return sorted(values)[math.ceil(share * len(values)) - 1]
+
+
+def pace(acks: Sequence[Ack], span: Span) -> Pace:
+    """Of the batches that were answered within the span."""
+    latencies_ms = [ack.latency_s * 1000 for ack in acks if span.start_s < ack.at_s <= span.end_s]
+    return Pace(rate(acks, span) or 0.0, percentile(latencies_ms, 0.5), percentile(latencies_ms, 0.99))
 
 
 def bucket_for(duration_s: float, *, buckets_max: int) -> float:
