@@ -41,6 +41,7 @@ from raftpay.client.paging import async_items_of
 from raftpay.client.routing import Effort, Router
 from raftpay.client.session import Session
 from raftpay.errors import ConfigError, ProtocolError, Rejected
+from raftpay.indicators import Samples
 from raftpay.ledger import (
     Account,
     AccountQuery,
@@ -85,6 +86,7 @@ from raftpay.operations import (
     Reply,
     Request,
     Role,
+    SamplesAfter,
     StateDigest,
     TakeOver,
     TrialBalance,
@@ -329,6 +331,10 @@ class AsyncClient:
     async def status(self, **aim: Unpack[Aim]) -> NodeStatus:
         """Return how a node sees itself and the cluster: the node at `address`, or any that replies."""
         return await self._ask(Operations.status, Request(), **aim)
+
+    async def indicators(self, *, after_s: float = 0.0, **aim: Unpack[Aim]) -> Samples:
+        """Return a node's indicators, a sample for each second of the last 15 minutes, or those later than after_s."""
+        return await self._ask(Operations.indicators, SamplesAfter(after_s), **aim)
 
     async def members(self, **aim: Unpack[Aim]) -> MemberList:
         """Return the members of the cluster as a node sees them: the node at `address`, or any that replies."""

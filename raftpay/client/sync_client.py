@@ -170,6 +170,7 @@ class Client:
     trial_balance = _blocking(AsyncClient.trial_balance)
     state_digest = _blocking(AsyncClient.state_digest)
     status = _blocking(AsyncClient.status)
+    indicators = _blocking(AsyncClient.indicators)
     members = _blocking(AsyncClient.members)
     add_member = _blocking(AsyncClient.add_member)
     remove_member = _blocking(AsyncClient.remove_member)

@@ -7,7 +7,7 @@ is that their connection is closed.
 
 import asyncio
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from typing import Final, cast
 
@@ -199,7 +199,8 @@ class _Connection(asyncio.Protocol):
             return
         self.in_flight += 1
         self._is_beginning = True
-        begin_request(self._front.begin, RpcCall(self, message.message_id, len(message.params)), message)
+        call = RpcCall(self, message.message_id, len(message.params), self._front.refused)
+        begin_request(self._front.begin, call, message)
         self._is_beginning = False
 
     def send(self, response: bytes) -> None:
@@ -261,11 +262,15 @@ class _Connection(asyncio.Protocol):
 
 
 class ClientFront:
-    """Listens for clients. begin: Service.begin, which must answer each call once."""
+    """Listens for clients. begin: Service.begin, which must answer each call once.
+
+    refused: requests by error code, since the sampler last cleared it.
+    """
 
     def __init__(self, limits: LimitsConfig, begin: Begin) -> None:
         self.limits = limits
         self.begin = begin
+        self.refused: Counter[str] = Counter()
         self.loop = asyncio.get_running_loop()
         self._connections: set[_Connection] = set()
         # Clients that have yet to log in, the oldest first, with the timers that end them. Not among the connections.

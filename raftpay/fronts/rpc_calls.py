@@ -3,6 +3,7 @@
 A batch of events is never turned into objects and back: its bytes are checked once and go into the log as they came.
 """
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, Protocol
@@ -33,11 +34,15 @@ class RpcCall:
     """A request waiting for its only answer. message_id: the client's number for it.
 
     caller: who made it; somebody else may log in on its connection before it is answered.
+    refused: counts its refusal, by code.
     """
 
-    __slots__ = ("caller", "is_open", "is_refused", "message_id", "outlet", "size_bytes")
+    __slots__ = ("_refused", "caller", "is_open", "is_refused", "message_id", "outlet", "size_bytes")
 
-    def __init__(self, outlet: RpcOutlet, message_id: int, size_bytes: int = 0) -> None:
+    def __init__(
+        self, outlet: RpcOutlet, message_id: int, size_bytes: int = 0, refused: Counter[str] | None = None
+    ) -> None:
+        self._refused = refused
         self.outlet, self.caller = outlet, outlet.caller
         self.message_id, self.size_bytes = message_id, size_bytes
         self.is_open, self.is_refused = True, False
@@ -57,6 +62,8 @@ class RpcCall:
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
         """Send an error. leader: with not_leader, the client address of the node that leads."""
         self.is_refused = True
+        if self._refused is not None:
+            self._refused[code] += 1
         self.send(encode_error(self.message_id, code, message, leader=leader))
 
     def send(self, response: bytes) -> None:

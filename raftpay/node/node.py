@@ -19,6 +19,7 @@ from raftpay.fronts.rpc import ClientFront
 from raftpay.fronts.rpc_calls import Begin
 from raftpay.ledger.window import WindowSizes
 from raftpay.log import log_line
+from raftpay.node.sampler import Sampler
 from raftpay.raft import RaftOptions, SnapshotOptions
 from raftpay.raft.node import RaftParts
 from raftpay.recovery.outside import REAL, Outside
@@ -70,6 +71,8 @@ class Node:
         self.fence: Fence | None = None
         self.inheriting: Inheriting | None = None
         self.following: Following | None = None
+        # Only a real node has one.
+        self.sampler: Sampler | None = None
         if config.backup is not None:
             from raftpay.recovery import inheriting, shipping, succession, target  # noqa: PLC0415
 
@@ -108,6 +111,8 @@ class Node:
             replica.join(options, RaftParts(clock_ns=clock_ns))
             node = cls(config, name, replica, NodeParts(), opened)
         try:
+            node.sampler = Sampler(node_config.data, node.raft, node.service, node.front.refused)
+            node.service.samples = node.sampler.samples
             await node.take_part()
         except BaseException:
             await node.close()
@@ -176,7 +181,7 @@ class Node:
         await self.service.reads.close()
         self.service.group_commit.abandon()
         await self.front.stop()
-        for task in (self.shipping, self.following, self.fence, self.inheriting):
+        for task in (self.shipping, self.following, self.fence, self.inheriting, self.sampler):
             if task is not None:
                 await task.stop()
         await self.replica.stop()

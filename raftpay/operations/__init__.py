@@ -12,6 +12,7 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from raftpay.indicators import Samples
 from raftpay.ledger import (
     BATCH_EVENTS_MAX,
     QUERY_LIMIT_MAX,
@@ -151,6 +152,12 @@ class DigestAt(Request, frozen=True):
     """index: the node must have applied the log at least up to here."""
 
     index: Unsigned | None = None
+
+
+class SamplesAfter(Request, frozen=True):
+    """after_s: only samples with a later time_s."""
+
+    after_s: float = 0.0
 
 
 class Founders(Request, frozen=True):
@@ -464,6 +471,7 @@ class Operations:
         DigestAt, StateDigest, Role.MONITOR, "A digest of the ledger for comparing nodes, once `index` is applied."
     )
     status = Operation(Request, NodeStatus, Role.MONITOR, "How the node sees itself and the cluster.")
+    indicators = Operation(SamplesAfter, Samples, Role.MONITOR, "The node's indicators: each second of 15 minutes.")
     members = Operation(Request, MemberList, Role.MONITOR, "Who belongs to the cluster, as the node sees it.")
     found = Operation(
         Founders,

@@ -7,6 +7,7 @@ its calls.
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
@@ -16,7 +17,7 @@ from msgspec.structs import replace
 
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
 from raftpay.errors import ClockError, ClosedBooksError, DiskFullError, LeadershipLostError, NotLeaderError
-from raftpay.ledger import Results
+from raftpay.ledger import CreateTransferResult, Results
 from raftpay.log import log_line
 from raftpay.replica.epochs import Epoch, Turn, encode_turn
 from raftpay.replica.machine import COMMAND_VERSION_MIN
@@ -76,6 +77,7 @@ class GroupCommit:
 
     may_acknowledge: False once another cluster may have taken over the ledger.
     host_refusal: why this node's host cannot take writes, and what to do; "" if it can.
+    answered_count: events, since the start. declined: transfers by result, since the sampler last cleared it.
     """
 
     def __init__(self, config: ClusterConfig, replica: Replica, refusals: Refusals, fence: Fences | None) -> None:
@@ -108,6 +110,8 @@ class GroupCommit:
         self.may_acknowledge: Callable[[], bool] = (lambda: True) if fence is None else fence.may_acknowledge
         self._fence = fence
         self.host_refusal: Callable[[], str] = lambda: ""
+        self.answered_count = 0
+        self.declined: Counter[str] = Counter()
         # Ends the rest that sealing has asked for. Until then so many more events of small requests may pass.
         self._rest_timer: asyncio.TimerHandle | None = None
         self._rest_events = 0
@@ -340,6 +344,14 @@ class GroupCommit:
             if write.call.is_open:
                 numbers = result.results
                 write.call.answer((result.timestamp, numbers[0] if write.is_single else bytes(numbers)))
+                self.answered_count += len(numbers)
+                if any(numbers) and write.request.is_transfers:
+                    self._count_declined(numbers)
+
+    def _count_declined(self, numbers: list[int]) -> None:
+        for number, count in Counter(numbers).items():
+            if not (result := CreateTransferResult(number)).is_ok:
+                self.declined[result.wire_name] += count
 
     # ---- ends without a result --------------------------------------------------------------------------------------
 

@@ -103,6 +103,10 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     version: int = COMMAND_VERSION_MIN
     feature: str = ""
 
+    @property
+    def is_transfers(self) -> bool:
+        return bytes(memoryview(self.encoded)[:2]) == b"\x92\x02"
+
 
 def check_create_accounts(events: Buffer) -> CheckedRequest:
     """Check a batch of accounts, a msgpack array. Raises ProtocolError naming the event and the field."""

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import ClosedBooksError, NotCommitted, NotLeaderError, ProtocolError, Rejected
+from raftpay.indicators import Samples
 from raftpay.ledger import ChangePage, Ledger
 from raftpay.operations import ChangesAfter, DigestAt, Lookup, Operation, Operations, Question, Read, Request, Token
 from raftpay.replica.replica import Replica
@@ -40,7 +41,7 @@ _LEADERS: Final = {
 
 
 class Service:
-    """name: this node's."""
+    """name: this node's. samples: its indicators after a time; a simulated node has none."""
 
     def __init__(self, config: ClusterConfig, name: str, replica: Replica, protection: Protection) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
@@ -51,6 +52,7 @@ class Service:
         self.reads = LinearizableReads(raft, self._refusals, config.limits)
         self.tails = Tails(replica, config.limits, self._changes)
         self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals, protection=protection)
+        self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])
         writes = LimitedWrites(config, replica, self.group_commit, self.reads)
         # Any: each handler takes the request type of its row.
         self._handlers: dict[Operation[Any, Any], Callable[[Call, Any], None]] = {
@@ -62,6 +64,7 @@ class Service:
             Operations.changes: self.tails.submit,
             Operations.state_digest: self._state_digest,
             Operations.status: lambda call, _: call.answer(self.overview.status(self.group_commit.refusal)),
+            Operations.indicators: lambda call, asked: call.answer(self.samples(asked.after_s)),
             Operations.members: lambda call, _: call.answer(self.overview.members()),
             Operations.log_in: self._log_in,
             **Acts(config, replica, self.group_commit, self._refusals).handlers,

@@ -11,7 +11,7 @@ from raftpay.service.callers import LOCAL, STRANGER, Caller, known_client
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_calls import Collected
 
-WATCHING = {"log_in", "greet", "status", "members", "state_digest"}
+WATCHING = {"log_in", "greet", "status", "indicators", "members", "state_digest"}
 READING = WATCHING | {
     "lookup_accounts",
     "lookup_transfers",
