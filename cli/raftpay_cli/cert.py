@@ -11,6 +11,7 @@ from rich.text import Text
 
 from raftpay.config import TlsConfig, name_complaint
 from raftpay.errors import ConfigError
+from raftpay.health.upkeep import EXPIRY_WARNING_S
 from raftpay.operations import Role
 from raftpay.ops import certificates
 from raftpay.ops.certificates import ALL_ROLES, CertificateFile
@@ -19,7 +20,6 @@ from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, table
 from raftpay_cli.settings import Settings
-from raftpay_cli.status import EXPIRY_WARNING_S
 
 days_option = click.option(
     "--days",

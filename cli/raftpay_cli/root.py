@@ -41,6 +41,7 @@ SECTIONS: Final = {
         "node": "Run, probe or rebuild one node.",
         "found": "Bootstrap a new cluster (once).",
         "status": "Show the state of every node, and what needs attention.",
+        "doctor": "Find out which node is sick, why, and what to do.",
         "check": "Check that the ledger balances and is the same on every node.",
         "member": "List, add and remove nodes.",
         "cert": "Create and list TLS certificates.",

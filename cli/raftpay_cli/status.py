@@ -16,6 +16,11 @@ from raftpay.client import NodeStatus
 from raftpay.drills.history import FOLDER_NAME, PastDrill, history
 from raftpay.errors import ConfigError
 from raftpay.health import backup_problem
+from raftpay.health.findings import Finding
+from raftpay.health.judge import judge
+from raftpay.health.observed import Observed
+from raftpay.health.upkeep import EXPIRY_WARNING_S
+from raftpay.ops.doctor import observe
 from raftpay.ops.members import ClusterView, SeenNode
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -25,8 +30,6 @@ from raftpay_cli.streams import problem_with
 
 WATCH_INTERVAL_S: Final = 1.0
 ANSWER_TIMEOUT_S: Final = 1.5
-# Certificates are renewed by people.
-EXPIRY_WARNING_S: Final = 30 * 86_400
 # Standards ask for a drill every year.
 DRILL_WARNING_S: Final = 365 * 86_400
 
@@ -40,16 +43,32 @@ def status(settings: Settings, watch: bool) -> int:
     The members are those named by the nodes, whatever the cluster file says. Exits with 3 if there is no leader, an
     open ledger cannot take payments, or another cluster has taken over; with 1 if the backup has been stalled for 30
     seconds or is damaged; otherwise with 0, even if a minority of the nodes is down, or the ledger is yet to be opened.
+    It also names the findings of `raftpay doctor`; they do not change the exit code.
     """
     if watch:
         if settings.is_json:
             raise click.UsageError("--watch and --json cannot be combined")
         _watch(settings)
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
-    emit(_value(settings, view), is_json=settings.is_json, table=lambda: tables(settings, view))
+    findings = _findings(observe(view, settings.certificate()))
+    value = {**_value(settings, view), "findings": msgspec.to_builtins(findings)}
+    emit(value, is_json=settings.is_json, table=lambda: _with_findings(settings, view, findings))
     if view.leader is None or view.leader.refusal or view.leader.epoch.is_ended:
         return ExitCode.NODE_FAILED
     return ExitCode.REFUSED if _backup_problem(view) else ExitCode.OK
+
+
+def _findings(nodes: list[Observed]) -> list[Finding]:
+    """This is a picture of the moment: a node that is down is a finding, however briefly."""
+    return judge(nodes, time.time(), patience_s=0).findings
+
+
+def _with_findings(settings: Settings, view: ClusterView, findings: list[Finding]) -> Iterator[Table | Text]:
+    yield from tables(settings, view)
+    for finding in findings:
+        yield Text(f"Finding: {finding.title} [{finding.cause}]", style="yellow")
+    if findings:
+        yield Text("For the evidence and what to do: raftpay doctor", style="dim")
 
 
 def _backup_problem(view: ClusterView) -> str:
@@ -59,12 +78,15 @@ def _backup_problem(view: ClusterView) -> str:
 
 def _watch(settings: Settings) -> None:
     screen = console()
+    nodes: list[Observed] = []
     with screen.screen():
         try:
             while problem_with(sys.stdout) is None:
                 view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
+                nodes = observe(view, settings.certificate(), nodes)
+                parts = _with_findings(settings, view, _findings(nodes))
                 screen.clear()
-                emit(None, is_json=False, table=lambda: tables(settings, view))  # noqa: B023 - called at once
+                emit(None, is_json=False, table=lambda: parts)  # noqa: B023 - called at once
                 time.sleep(WATCH_INTERVAL_S)
         except KeyboardInterrupt:
             return

@@ -28,6 +28,7 @@ END_S = 60.0
 
 # Commands that change nothing. Every other one has to be in `CHANGES`.
 QUESTIONS = {
+    ("doctor",),
     ("account", "show"),
     ("account", "list"),
     ("transfer", "show"),

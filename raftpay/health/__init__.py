@@ -1,4 +1,9 @@
-"""Whether a cluster is healthy, judged from what its nodes report. Pure: `raftpay status` and the simulator call it."""
+"""Turns what the nodes report into findings: which node is sick, why, and what to do.
+
+`raftpay doctor`, `raftpay status` and the dashboard all show them. judge.py applies the rules and the model. Only
+doctor.py asks the nodes; the rest is pure, and nothing needs the server extra. The rule about the backup is here,
+because the simulator uses it alone.
+"""
 
 from collections.abc import Sequence
 from typing import Final

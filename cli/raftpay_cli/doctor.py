@@ -1,0 +1,170 @@
+"""`raftpay doctor`: which node is sick, why, since when, and what to do."""
+
+import datetime
+import gzip
+import json
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+from rich.table import Table
+from rich.text import Text
+
+from raftpay.errors import ConfigError
+from raftpay.health.findings import Diagnosis, Finding, figure, span
+from raftpay.health.judge import episodes, judge
+from raftpay.health.observed import FRESH_S, Moment, Observed
+from raftpay.health.signals import SIGNALS, Window
+from raftpay.ops.doctor import ANSWER_TIMEOUT_S, bundle, observe
+from raftpay_cli.command import Command, Duration, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import console, emit, facts, json_text, say, table
+from raftpay_cli.settings import Settings
+from raftpay_cli.streams import problem_with
+
+INTERVAL_S: Final = 1.0
+
+
+@click.command(cls=Command)
+@click.option("--watch", is_flag=True, help="Examine every second until Ctrl-C. Piped, or with --json: each change.")
+@click.option("--explain", is_flag=True, help="Also show the comparisons behind each finding, and each node's signals.")
+@click.option("--history", is_flag=True, help="List the findings of the last 15 minutes, also those that have ended.")
+@click.option("--ago", type=Duration(min=0), metavar="SECONDS", help="Examine the cluster as it was so long ago.")
+@click.option(
+    "--bundle",
+    "bundle_path",
+    is_flag=False,
+    flag_value="",
+    metavar="[FILE]",
+    help="Also write a file for a bug report, without payments or secrets. Default: raftpay-doctor-TIME.json.",
+)
+@pass_settings
+def doctor(
+    settings: Settings, watch: bool, explain: bool, history: bool, ago: float | None, bundle_path: str | None
+) -> int:
+    """Find out which node is sick, why, and what to do.
+
+    Judges the indicators that each node keeps for 15 minutes. Works without a leader, and with nodes down. If a node or
+    the leader has been missing for under 10 seconds, it first waits to see whether that is a restart or an election.
+    Exits with 0 if the cluster is healthy, and with 1 if there are findings.
+    """
+    if watch + history + (ago is not None) > 1 or (watch and bundle_path is not None):
+        raise click.UsageError("use only one of --watch, --history and --ago, and --bundle without --watch")
+    if watch:
+        return _watch(settings, is_explained=explain)
+    nodes, present = _settled(settings)
+    diagnosis = present
+    if ago:
+        diagnosis = _earlier(nodes, present.time_s - ago)
+    elif history:
+        found = episodes(nodes, present.time_s)
+        oldest_s = max((node.time_of(node.samples[0]) for node in nodes if node.samples), default=present.time_s)
+        summary = f"Findings in the last {span(present.time_s - oldest_s)}: {len(found) or 'none'}."
+        diagnosis = msgspec.structs.replace(present, summary=summary, findings=found or present.findings)
+    value = msgspec.to_builtins(diagnosis)
+    if bundle_path is not None:
+        value["bundle"] = str(path := _write_bundle(bundle_path, nodes, present))
+        say(f"Wrote {path}: indicators and findings, without payments, secrets or logs.")
+    emit(value, is_json=settings.is_json, table=lambda: _shown(diagnosis, nodes, is_explained=explain))
+    return ExitCode.REFUSED if diagnosis.findings else ExitCode.OK
+
+
+def _examine(settings: Settings, known: Sequence[Observed]) -> tuple[list[Observed], Diagnosis]:
+    nodes = observe(settings.view(timeout_s=ANSWER_TIMEOUT_S), settings.certificate(), known)
+    return nodes, judge(nodes, time.time())
+
+
+def _settled(settings: Settings) -> tuple[list[Observed], Diagnosis]:
+    """A cluster with a node missing is never called healthy: the node comes back in time, or it is a finding."""
+    deadline_s = time.monotonic() + settings.deadline_s
+    nodes, diagnosis = _examine(settings, ())
+    if diagnosis.pending and not settings.is_json:
+        say(f"Waiting a few seconds: {diagnosis.pending[0].title}, which may be a restart or an election.")
+    while diagnosis.pending and time.monotonic() + INTERVAL_S < deadline_s:
+        time.sleep(INTERVAL_S)
+        nodes, diagnosis = _examine(settings, nodes)
+    return nodes, judge(nodes, time.time(), patience_s=0) if diagnosis.pending else diagnosis
+
+
+def _earlier(nodes: Sequence[Observed], time_s: float) -> Diagnosis:
+    oldest_s = min((node.time_of(node.samples[0]) for node in nodes if node.samples), default=None)
+    if oldest_s is None:
+        raise ConfigError("--ago: no node has sent indicators. Start the nodes; older releases keep none")
+    if time_s < oldest_s + FRESH_S:
+        raise ConfigError(
+            f"--ago: the indicators reach back {time.time() - oldest_s - FRESH_S:.0f} seconds, no further"
+        )
+    diagnosis = judge(nodes, time_s, is_present=False, patience_s=0)
+    return msgspec.structs.replace(diagnosis, summary=f"At {_clock(time_s)}: {diagnosis.summary}")
+
+
+def _watch(settings: Settings, *, is_explained: bool) -> int:
+    screen = console()
+    is_redrawn = screen.is_terminal and not settings.is_json
+    nodes: list[Observed] = []
+    shown: object = None
+    code = ExitCode.OK
+    with suppress(KeyboardInterrupt), screen.screen() if is_redrawn else nullcontext():
+        while problem_with(sys.stdout) is None:
+            nodes, diagnosis = _examine(settings, nodes)
+            code = ExitCode.REFUSED if diagnosis.findings else ExitCode.OK
+            state = diagnosis.summary, [one.title for one in diagnosis.findings]
+            if settings.is_json and state != shown:
+                sys.stdout.write(json_text(msgspec.to_builtins(diagnosis)) + "\n")
+            elif is_redrawn or state != shown:
+                screen.clear() if is_redrawn else screen.print(f"--- {_clock(diagnosis.time_s)}")
+                parts = _shown(diagnosis, nodes, is_explained=is_explained)
+                emit(None, is_json=False, table=lambda: parts)  # noqa: B023 - called at once
+            sys.stdout.flush()
+            shown = state
+            time.sleep(INTERVAL_S)
+    return code
+
+
+def _write_bundle(name: str, nodes: Sequence[Observed], diagnosis: Diagnosis) -> Path:
+    path = Path(name or time.strftime("raftpay-doctor-%Y%m%dT%H%M%SZ.json", time.gmtime()))
+    data = json.dumps(bundle(nodes, diagnosis), separators=(",", ":")).encode()
+    try:
+        with path.open("xb") as file:
+            file.write(gzip.compress(data) if path.suffix == ".gz" else data)
+    except OSError as error:
+        raise ConfigError(f"--bundle: cannot write {path} ({error.strerror}). Name a new file") from error
+    return path
+
+
+def _shown(diagnosis: Diagnosis, nodes: Sequence[Observed], *, is_explained: bool) -> Iterator[Table | Text]:
+    yield Text(
+        diagnosis.summary, style="bold red" if diagnosis.findings else "yellow" if diagnosis.pending else "green"
+    )
+    for finding in diagnosis.findings:
+        yield Text.assemble("\n", (finding.title, "bold"), f" [{finding.cause}]")
+        rows = [("when", when(finding, diagnosis.time_s))] if finding.since_s is not None else []
+        rows += [("evidence", finding.evidence), ("effect", finding.effect), ("what to do", finding.advice)]
+        if is_explained:
+            rows += [("" if number else "why", step) for number, step in enumerate(finding.explanation)]
+        yield facts((f"  {name}", text) for name, text in rows)
+    for note in diagnosis.notes:
+        yield Text(note, style="dim")
+    if is_explained:
+        window = Window(Moment(nodes, diagnosis.time_s))
+        signals = {name: window.of_node(name) for name in window.own}
+        shown = table("signal", *signals, right=signals)
+        for name, meaning in SIGNALS.items():
+            shown.add_row(meaning, *(figure(found[name]) for found in signals.values()))
+        yield from (Text(), shown) if signals else ()
+
+
+def when(finding: Finding, now_s: float) -> str:
+    assert finding.since_s is not None
+    if finding.until_s is not None:
+        return f"{_clock(finding.since_s)} to {_clock(finding.until_s)}, for {span(finding.until_s - finding.since_s)}"
+    return f"since {_clock(finding.since_s)}, for {span(max(1, now_s - finding.since_s))}"
+
+
+def _clock(time_s: float) -> str:
+    return f"{datetime.datetime.fromtimestamp(time_s, tz=datetime.UTC):%H:%M:%S}Z"

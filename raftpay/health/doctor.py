@@ -1,0 +1,66 @@
+"""Collects what the nodes report through an asyncio client, again and again, and has it judged."""
+
+import asyncio
+import time
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ClientError, Rejected
+from raftpay.health.findings import Diagnosis
+from raftpay.health.judge import judge
+from raftpay.health.observed import Observed
+from raftpay.operations import MemberList
+
+ANSWER_TIMEOUT_S: Final = 2.0
+
+
+class Doctor:
+    """Keep one for as long as you watch a cluster: it fetches only new samples, and remembers nodes that go down.
+
+    client: needs the role `monitor`, or any other. nodes: the members with their samples, as of the last `examine`.
+    """
+
+    def __init__(self, client: AsyncClient, *, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
+        self._client, self._timeout_s = client, timeout_s
+        self.nodes: list[Observed] = []
+
+    async def examine(self) -> Diagnosis:
+        """Ask every member, and judge. Raises ClientError only if no node has ever told who the members are."""
+        if not self.nodes:
+            self._follow(await self._client.members(deadline_s=self._timeout_s))
+        self.nodes = list(await asyncio.gather(*map(self._observe, self.nodes)))
+        answering = [(node.status.members_index, node.address) for node in self.nodes if node.status is not None]
+        if answering and max(answering)[0] != self._members_index:
+            with suppress(ClientError):
+                self._follow(await self._client.members(address=max(answering)[1], deadline_s=self._timeout_s))
+                self.nodes = list(await asyncio.gather(*map(self._observe, self.nodes)))
+        return judge(self.nodes, time.time())
+
+    def _follow(self, members: MemberList) -> None:
+        known = {node.name: node for node in self.nodes}
+        self._members_index = members.index
+        self.nodes = [
+            replace(
+                known.get(member.name) or Observed(name=member.name),
+                address=member.client,
+                zone=member.zone,
+                is_voter=member.is_voter,
+            )
+            for member in members.members
+        ] or self.nodes
+
+    async def _observe(self, node: Observed) -> Observed:
+        try:
+            status = await self._client.status(address=node.address, deadline_s=self._timeout_s)
+        except ClientError as error:
+            return replace(node, status=None, refusal=str(error) if isinstance(error, Rejected) else "")
+        seen = replace(node, status=status, refusal="")
+        # A node of an older release refuses.
+        with suppress(ClientError):
+            new = await self._client.indicators(
+                after_s=node.after_s(status), address=node.address, deadline_s=self._timeout_s
+            )
+            return seen.with_samples(new, time.time(), is_all=not node.after_s(status))
+        return seen

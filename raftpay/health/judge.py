@@ -1,0 +1,118 @@
+"""Applies all rules to one moment, drops findings that others explain, and sums up."""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.health import availability, upkeep
+from raftpay.health.findings import Cause, Diagnosis, Finding
+from raftpay.health.model import Tree, shipped
+from raftpay.health.observed import Moment, Observed
+from raftpay.health.refusals import unusual_refusals
+from raftpay.health.signals import WINDOW_S
+from raftpay.health.slowness import slow_cluster, slow_nodes
+
+_RULES: Final = (
+    availability.unheard,
+    availability.restless,
+    upkeep.disks,
+    upkeep.memories,
+    upkeep.clocks,
+    upkeep.backup,
+    upkeep.damage,
+    upkeep.certificates,
+    unusual_refusals,
+)
+_ORDER: Final = {cause: number for number, cause in enumerate(Cause)}
+_STEP_S: Final = 3.0
+
+
+def judge(
+    nodes: Sequence[Observed],
+    time_s: float,
+    *,
+    is_present: bool = True,
+    patience_s: float = availability.PATIENCE_S,
+    model: Tree | None = None,
+) -> Diagnosis:
+    """Diagnose the cluster of these members at time_s of the observer's clock.
+
+    is_present: their statuses are of that moment; if not, only their samples are used.
+    patience_s: for so long a missing node or leader is only pending. model: instead of the shipped one.
+    """
+    moment = Moment(nodes, time_s, is_present)
+    absent = list(availability.absences(moment))
+    is_majority_down = any(one.cause is Cause.NODE_DOWN and one.effect == availability.STOPPED for one in absent)
+    pending = [one for one in absent if not is_majority_down and time_s - (one.since_s or 0.0) < patience_s]
+    gone = {one.node for one in absent if one.cause is Cause.NODE_DOWN}
+    slow = [one for one in slow_nodes(moment, model or shipped()) if one.node not in gone]
+    findings = [one for one in absent if one not in pending] + (slow or list(slow_cluster(moment)))
+    findings += [one for rule in _RULES for one in rule(moment)]
+    explained = {one.node for one in slow} | {one.node for one in findings if one.cause is Cause.DISK_FILLING}
+    findings += [one for one in availability.lagging(moment) if one.node not in explained]
+    stopped = {one.node for one in findings if one.effect == availability.STOPPED}
+    findings += [one for one in availability.complaints(moment) if one.node is None or one.node not in stopped]
+    findings.sort(key=lambda one: (one.effect != availability.STOPPED, _ORDER[one.cause]))
+    leader = moment.leader
+    return Diagnosis(
+        summary=_summary(moment, findings, pending),
+        time_s=time_s,
+        leader=None if leader is None else leader.name,
+        findings=findings,
+        pending=pending,
+        notes=_notes(moment),
+    )
+
+
+def episodes(nodes: Sequence[Observed], now_s: float) -> list[Finding]:
+    """Everything that was a finding while these nodes took their samples, the earliest first."""
+    # What came before the shortest history cannot be told from that node being down.
+    at_s = max((node.time_of(node.samples[0]) for node in nodes if node.samples), default=now_s)
+    ended: list[Finding] = []
+    lasting: dict[tuple[str | None, Cause], Finding] = {}
+    times = [at_s + _STEP_S * step for step in range(1, int((now_s - at_s) / _STEP_S))]
+    for time_s in [*_without_gaps(nodes, times), now_s]:
+        found = {(one.node, one.cause): one for one in judge(nodes, time_s, is_present=time_s == now_s).findings}
+        ended += [replace(one, until_s=time_s) for key, one in lasting.items() if key not in found]
+        lasting = {key: lasting.get(key) or replace(one, since_s=one.since_s or time_s) for key, one in found.items()}
+    return sorted([*ended, *lasting.values()], key=lambda one: one.since_s or 0.0)
+
+
+def _without_gaps(nodes: Sequence[Observed], times: Sequence[float]) -> list[float]:
+    """Of a time in which no node ran, which may be days, the start is enough."""
+    return [time_s for time_s in times if any(node.between(time_s - 2 * WINDOW_S, time_s) for node in nodes)]
+
+
+def _summary(moment: Moment, findings: Sequence[Finding], pending: Sequence[Finding]) -> str:
+    titles = [one.title for one in findings]
+    if len(titles) > 3:
+        titles[2:] = [f"there are {len(titles) - 2} more findings"]
+    listed = ", and ".join(filter(None, [", ".join(titles[:-1]), *titles[-1:]]))
+    if any(one.effect == availability.STOPPED for one in findings):
+        return f"Payments have stopped: {listed}."
+    if findings:
+        return f"The cluster needs attention: {listed}."
+    if pending:
+        return (
+            f"Since a moment ago {' and '.join(one.title for one in pending)}, which may be a restart or an election."
+        )
+    leader = moment.leader
+    if leader is None:
+        return "Nothing is known to be wrong."
+    status = moment.status(leader)
+    closed = ", but the ledger is read-only" if status is not None and not status.epoch.is_open else ""
+    return f"The cluster is healthy: all {len(moment.nodes)} nodes are up, and {leader.name} leads{closed}."
+
+
+def _notes(moment: Moment) -> list[str]:
+    notes = []
+    for node in moment.nodes:
+        status = moment.status(node)
+        if status is not None and status.uptime_s < WINDOW_S:
+            notes.append(f"{node.name} has just started: its speed can be judged in a few seconds.")
+        elif not node.samples and node.status is not None:
+            notes.append(
+                f"{node.name} sent no indicators, as older releases do not: its disk and processor are not judged."
+            )
+    return notes

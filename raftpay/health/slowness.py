@@ -1,0 +1,214 @@
+"""Slow nodes and links, as the model sees them; and payments that are slow although no node stands out."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from raftpay.health.findings import Cause, Finding, figure, span
+from raftpay.health.model import Tree
+from raftpay.health.observed import Moment, Observed, typical
+from raftpay.health.signals import WINDOW_S, Signals, Window, own_of
+from raftpay.indicators import SAMPLES_MAX, Sample
+
+# A verdict counts once it has held for so long. While a fault enters the window, its signs arrive in any order.
+CONFIRM_S: Final = 2.0
+_LINK_CAUSES: Final = (Cause.SLOW_LINK, Cause.LOSSY_LINK)
+# Payments are slow without a suspect if they take so many times as long, and so much longer, for so long.
+_SLOWER_MIN: Final = 5.0
+_LONGER_S_MIN: Final = 0.02
+_SLOW_FOR_S: Final = 20.0
+# More work than before by this factor explains slower payments.
+_MORE_LOAD: Final = 1.5
+_ALL_STALLED: Final = 0.5
+_ALL_FSYNC_S: Final = 0.1
+
+_TITLES: Final = {
+    Cause.SLOW_DISK: "has a slow disk",
+    Cause.STARVED_CPU: "is starved of processor time",
+    Cause.SLOW_LINK: "has a slow link",
+    Cause.LOSSY_LINK: "has a link that loses packets",
+}
+_ADVICE: Final = {
+    Cause.SLOW_DISK: "Look for other writers, a throttled volume or a failing disk (`iostat -x 1`, `dmesg`).",
+    Cause.STARVED_CPU: "Look for other busy processes, a CPU limit, steal time or swapping (`top`, `vmstat 1`).",
+    Cause.SLOW_LINK: "Check the route and other traffic on it (`ping`, `mtr`). If the distance is intended, give the "
+    "nodes a `zone` in the cluster file.",
+    Cause.LOSSY_LINK: "Check the cable, the interface's error counts and the firewall (`ip -s link`, `mtr`).",
+}
+
+
+class Verdict(NamedTuple):
+    """node: None for all of them. peer: the other end, if only the link to it is bad."""
+
+    node: str | None
+    cause: Cause
+    peer: str = ""
+
+
+def verdicts(moment: Moment, window: Window, model: Tree) -> dict[Verdict, Signals]:
+    """What the model says of each node, and of each link between two nodes that it finds healthy."""
+    found = {}
+    for node in moment.nodes:
+        if cause := model.decide(signals := window.of_node(node.name)):
+            found[Verdict(node.name, cause)] = signals
+    if len(found) == len(moment.nodes) and len({verdict.cause for verdict in found}) == 1:
+        verdict, signals = found.popitem()
+        return {Verdict(None, verdict.cause): signals}
+    blamed = {verdict.node for verdict in found}
+    for ends in window.links:
+        if blamed.isdisjoint(ends) and (cause := model.decide(signals := window.of_links([ends]))) in _LINK_CAUSES:
+            found[Verdict(ends[1], cause, ends[0])] = signals
+    return found
+
+
+def slow_nodes(moment: Moment, model: Tree) -> Iterator[Finding]:
+    window = Window(moment)
+    found = verdicts(moment, window, model)
+    earlier = _verdicts_before(moment, CONFIRM_S, model) if found else {}
+    for verdict, signals in found.items():
+        if verdict not in earlier:
+            continue
+        since_s = _since(moment, verdict, model)
+        name, cause, peer = verdict
+        leader = moment.leader
+        if leader is not None and peer and leader.name == name:
+            # The leader's other links are good.
+            name, peer = peer, leader.name
+        advice = _ADVICE[cause]
+        if leader is not None and leader.name == name and cause is not Cause.SLOW_DISK:
+            advice += " If it goes on leading, move the leadership: `raftpay member lead NAME`."
+        yield Finding(
+            node=name,
+            cause=cause,
+            title=f"{name or 'every node'} {_TITLES[cause]}" + (f" (to {peer} only)" if peer else ""),
+            since_s=since_s,
+            evidence=_evidence(moment, window, Verdict(name, cause, peer), since_s),
+            effect=_effect(moment, name, since_s),
+            advice=advice,
+            explanation=model.explain(signals),
+        )
+
+
+def _verdicts_before(moment: Moment, seconds: float, model: Tree) -> dict[Verdict, Signals]:
+    earlier = replace(moment, time_s=moment.time_s - seconds, is_present=False)
+    return verdicts(earlier, Window(earlier), model)
+
+
+def _since(moment: Moment, verdict: Verdict, model: Tree) -> float:
+    """Steps back until the verdict no longer holds, then bisects. A median turns half a window after its cause."""
+    held_s, step_s = CONFIRM_S, 2.0
+    while held_s < SAMPLES_MAX and verdict in _verdicts_before(moment, held_s + step_s, model):
+        held_s, step_s = held_s + step_s, min(2 * step_s, 64.0)
+    while (step_s := step_s / 2) >= 1:
+        held_s += step_s * (verdict in _verdicts_before(moment, held_s + step_s, model))
+    return moment.time_s - held_s - WINDOW_S / 2
+
+
+def _evidence(moment: Moment, window: Window, verdict: Verdict, since_s: float) -> str:
+    node = next(node for node in moment.nodes if verdict.node in (node.name, None))
+    if verdict.cause in _LINK_CAUSES:
+        return _link_evidence(window, node.name, verdict)
+    own, peers = window.own[node.name], window.peers_of(node.name)
+    past = own_of(before) if (before := moment.past(node, since_s - 1)) else None
+    if verdict.cause is Cause.STARVED_CPU:
+        was = "" if past is None else f", and it was {past.stalled:.0%} before"
+        return (
+            f"It is kept from running {own.stalled:.0%} of the time. For the others that is {peers.stalled:.0%}{was}."
+        )
+    was = "" if past is None or past.fsync_mean_s is None else f", and it took {span(past.fsync_mean_s)} before"
+    return f"An fsync takes {span(own.fsync_mean_s or 0)}. On the others it takes {span(peers.fsync_mean_s or 0)}{was}."
+
+
+def _link_evidence(window: Window, name: str, verdict: Verdict) -> str:
+    own = {
+        ends[ends[0] == name]: window.links[ends]
+        for ends in window.links_of(name)
+        if not verdict.peer or verdict.peer in ends
+    }
+    others = [link for link in window.links.values() if verdict.node and all(link is not bad for bad in own.values())]
+    if verdict.cause is Cause.LOSSY_LINK:
+        lossy = ", ".join(f"{link.loss * WINDOW_S:.0f} with {peer}" for peer, link in own.items())
+        rest = f" On the other links: {(typical(link.loss for link in others) or 0) * WINDOW_S:.0f}." if others else ""
+        return f"Of {name}'s last {WINDOW_S:.0f} seconds, these had lost packets: {lossy}.{rest}"
+    trips = ", ".join(
+        f"{span(link.round_trip_s)} to {peer} (at best {span(link.usual_s)})" for peer, link in own.items()
+    )
+    rest = f" On the other links it takes {span(typical(link.round_trip_s for link in others) or 0)}." if others else ""
+    return f"A round trip from {name} takes {trips}.{rest}"
+
+
+def _paying(moment: Moment, first_s: float, last_s: float) -> list[Sample]:
+    return [sample for node in moment.nodes for sample in node.between(first_s, last_s) if sample.commits]
+
+
+def _effect(moment: Moment, name: str | None, since_s: float) -> str:
+    now_s = typical(sample.commit_s for sample in _paying(moment, moment.time_s - WINDOW_S / 2, moment.time_s))
+    before_s = typical(sample.commit_s for sample in _paying(moment, 0, since_s - 1))
+    leader = moment.leader
+    if now_s is None:
+        taken = "No payments are arriving."
+    else:
+        taken = f"A commit takes {span(now_s)}" + ("." if before_s is None else f"; it took {span(before_s)} before.")
+    if name is None or leader is None:
+        return taken
+    if leader.name == name:
+        return f"{name} leads, so every payment passes through it. {taken}"
+    return f"Payments do not wait for {name} while a majority is faster; they may if another node fails. {taken}"
+
+
+def slow_cluster(moment: Moment) -> Iterator[Finding]:
+    """For when no node stands out: all are slow together, or payments are slower than their load explains."""
+    recent = {node.name: own_of(found) for node in moment.nodes if len(found := moment.recent(node, _SLOW_FOR_S)) > 9}
+    if not recent:
+        return
+    stalled = min(own.stalled for own in recent.values())
+    fsync_s = min(own.fsync_s or 0.0 for own in recent.values())
+    slower = _try_slower(moment)
+    where = "the machine" if _share_machine(moment.nodes) else "every node"
+    if stalled > _ALL_STALLED or (slower is not None and stalled > _ALL_STALLED / 5):
+        cause, evidence = Cause.STARVED_CPU, f"Each node is kept from running at least {stalled:.0%} of the time."
+    elif fsync_s > _ALL_FSYNC_S or (slower is not None and fsync_s > slower[0] / 4):
+        cause, evidence = Cause.SLOW_DISK, f"On each node an fsync takes at least {span(fsync_s)}."
+    elif slower is not None:
+        cause, evidence = Cause.UNKNOWN, "The load has not grown, and no node's disk, processor or links stand out."
+    else:
+        return
+    since_s = moment.time_s - _SLOW_FOR_S / 2
+    if slower is not None and (leader := moment.leader) is not None:
+        since_s = moment.since(leader, lambda sample: (sample.commit_s or slower[0]) > 2 * slower[1]) or since_s
+    yield Finding(
+        node=None,
+        cause=cause,
+        title="payments are slow" if cause is Cause.UNKNOWN else f"{where} {_TITLES[cause]}",
+        since_s=since_s,
+        evidence=evidence,
+        effect=_effect(moment, None, since_s),
+        advice=_ADVICE.get(cause, "Read the leader's log. For a bug report, run `raftpay doctor --bundle`."),
+        explanation=["the model finds no node worse than the others"]
+        + (
+            []
+            if slower is None
+            else [f"commits against before: {figure(slower[0] / slower[1])}, above {_SLOWER_MIN:g}"]
+        ),
+    )
+
+
+def _try_slower(moment: Moment) -> tuple[float, float] | None:
+    """How long a commit takes now and took before, if that is much longer under no more load."""
+    border_s = moment.time_s - _SLOW_FOR_S
+    now, before = _paying(moment, border_s, moment.time_s), _paying(moment, 0, border_s)
+    if min(len(now), len(before)) < _SLOW_FOR_S / 2:
+        return None
+    # The quickest quarter of the present, against the seconds that had as much work.
+    now_s = sorted(sample.commit_s or 0.0 for sample in now)[len(now) // 4]
+    events, cpu = typical(sample.events for sample in now) or 0, typical(sample.cpu for sample in now) or 0
+    alike = [sample for sample in before if sample.events * _MORE_LOAD >= events and sample.cpu * 2 * _MORE_LOAD >= cpu]
+    if len(alike) < _SLOW_FOR_S / 2:
+        return None
+    before_s = typical(sample.commit_s for sample in alike) or now_s
+    return (now_s, before_s) if now_s > max(before_s * _SLOWER_MIN, before_s + _LONGER_S_MIN) else None
+
+
+def _share_machine(nodes: Sequence[Observed]) -> bool:
+    machines = {node.machine for node in nodes if node.samples}
+    return len(machines) == 1 and "" not in machines
