@@ -11,13 +11,15 @@ from typing import TYPE_CHECKING, Final
 # isort: off
 if TYPE_CHECKING:
     from raftpay.client import AsyncClient, Client, NodeStatus, Outcome, Outcomes, StateDigest, TrialBalance, new_id
+    from raftpay.client import TransactionOutcome, TransactionOutcomes
     from raftpay.errors import (
         BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, RaftpayError, Rejected,
     )
     from raftpay.ledger import (
         Account, AccountBalances, AccountFlag, AccountQuery, AccountRecord, AccountsQuery, BalanceRecord, Change,
         ChangePage, Condition, CreateAccountResult, CreateTransferResult, CurrencyTotals, MovedLeg, OperatorAction,
-        OperatorResult, Page, ResultClass, Transaction, Transfer, TransferFlag, TransferQuery, TransferRecord,
+        OperatorResult, Page, ResultClass, Transaction, TransactionRecord, Transfer, TransferFlag, TransferQuery,
+        TransferRecord,
     )
     from raftpay.payments.decimals import to_decimal, to_minor
     from raftpay.payments.money import AmountError
@@ -25,53 +27,19 @@ if TYPE_CHECKING:
 __version__ = "0.2.0"
 
 __all__ = [
-    "Account",
-    "AccountBalances",
-    "AccountFlag",
-    "AccountQuery",
-    "AccountRecord",
-    "AccountsQuery",
-    "AmountError",
-    "AsyncClient",
-    "BalanceRecord",
-    "BooksRestored",
-    "Change",
-    "ChangePage",
-    "Client",
-    "ClientError",
-    "Condition",
-    "CreateAccountResult",
-    "CreateTransferResult",
-    "CurrencyTotals",
-    "CursorLost",
-    "MovedLeg",
-    "NodeStatus",
-    "NotCommitted",
-    "OperatorAction",
-    "OperatorResult",
-    "Outcome",
-    "OutcomeUnknown",
-    "Outcomes",
-    "Page",
-    "RaftpayError",
-    "Rejected",
-    "ResultClass",
-    "StateDigest",
-    "Transaction",
-    "Transfer",
-    "TransferFlag",
-    "TransferQuery",
-    "TransferRecord",
-    "TrialBalance",
-    "__version__",
-    "new_id",
-    "to_decimal",
-    "to_minor",
+    "Account", "AccountBalances", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AmountError",
+    "AsyncClient", "BalanceRecord", "BooksRestored", "Change", "ChangePage", "Client", "ClientError", "Condition",
+    "CreateAccountResult", "CreateTransferResult", "CurrencyTotals", "CursorLost", "MovedLeg", "NodeStatus",
+    "NotCommitted", "OperatorAction", "OperatorResult", "Outcome", "OutcomeUnknown", "Outcomes", "Page", "RaftpayError",
+    "Rejected", "ResultClass", "StateDigest", "Transaction", "TransactionOutcome", "TransactionOutcomes",
+    "TransactionRecord", "Transfer", "TransferFlag", "TransferQuery", "TransferRecord", "TrialBalance", "__version__",
+    "new_id", "to_decimal", "to_minor",
 ]
 
 _ROOMS: Final = {
     "raftpay.client": {
-        "AsyncClient", "Client", "NodeStatus", "Outcome", "Outcomes", "StateDigest", "TrialBalance", "new_id",
+        "AsyncClient", "Client", "NodeStatus", "Outcome", "Outcomes", "StateDigest", "TransactionOutcome",
+        "TransactionOutcomes", "TrialBalance", "new_id",
     },
     "raftpay.errors": {
         "BooksRestored", "ClientError", "CursorLost", "NotCommitted", "OutcomeUnknown", "RaftpayError", "Rejected",

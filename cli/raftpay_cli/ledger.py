@@ -12,7 +12,14 @@ import click
 import msgspec
 
 from raftpay.client import Client
-from raftpay.ledger.records import QUERY_LIMIT_MAX, AccountRecord, BalanceRecord, Page, TransferRecord
+from raftpay.ledger.records import (
+    QUERY_LIMIT_MAX,
+    AccountRecord,
+    BalanceRecord,
+    Page,
+    TransactionRecord,
+    TransferRecord,
+)
 from raftpay.ledger.results import Result
 from raftpay.ledger.types import AccountFlag, TransferFlag
 from raftpay.ops.routes import ledger_addresses, try_status
@@ -21,7 +28,7 @@ from raftpay_cli.output import say
 from raftpay_cli.root import complain
 from raftpay_cli.settings import Settings
 
-Record = AccountRecord | TransferRecord
+Record = AccountRecord | TransferRecord | TransactionRecord
 T = TypeVar("T")
 
 
@@ -72,6 +79,9 @@ def collect(ask: Callable[[int, str], Page[T]], limit: int) -> tuple[list[T], bo
 
 def record_value(record: Record) -> dict[str, Any]:  # Any: what json carries
     """A record as JSON: its fields, amounts in minor units, flags by name."""
+    if isinstance(record, TransactionRecord):
+        conditions = [msgspec.structs.asdict(condition) for condition in record.conditions]
+        return {**msgspec.to_builtins(record), "legs": [*map(record_value, record.legs)], "conditions": conditions}
     kind: type[IntFlag] = AccountFlag if isinstance(record, AccountRecord) else TransferFlag
     return {**msgspec.structs.asdict(record), "flags": flag_names(kind(record.flags))}
 

@@ -32,6 +32,7 @@ SECTIONS: Final = {
         "pay": "Pay each line of a CSV file exactly once; safe to rerun.",
         "history": "Show an account's transfers and the balance after each.",
         "statement": "Print an account statement for a period.",
+        "tail": "Print the ledger's events as they happen.",
         "sql": "Query the whole history in SQL (read-only).",
     },
     "Cluster": {

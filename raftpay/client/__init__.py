@@ -8,5 +8,6 @@ from raftpay.client.answers import Outcome, Outcomes
 from raftpay.client.async_client import AsyncClient
 from raftpay.client.ids import new_id
 from raftpay.client.sync_client import Client
+from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.operations import MemberInfo, MemberList, NodeStatus, PeerInfo, Read, StateDigest, TrialBalance

@@ -26,10 +26,13 @@ class Outcome(Struct, Generic[OutcomeKind], frozen=True, gc=False):
     result: an enum member with `wire_name`, `result_class` and a `sentence` that says what to do. Compare it or use
         `is_ok`: it is an integer, and CREATED is 0.
     timestamp: the event's time in nanoseconds since the epoch; for `exists`, the time of this retry.
+    reason: with `id_already_failed`, the result that refused the id at first. None otherwise, if an older release or
+        (for a limited token) another caller spent the id, or if the deadline passed before a node told it.
     """
 
     result: OutcomeKind
     timestamp: int
+    reason: OutcomeKind | None = None
 
     @property
     def is_ok(self) -> bool:
@@ -50,6 +53,10 @@ class ResultTable(Generic[ResultKind]):
         self.ok: Final = bytes(int(member) for member in self.members if member.is_ok)
         self.refusal: Final = re.compile(b"[^%b]" % re.escape(self.ok))
 
+    def refusal_of(self, number: int) -> ResultKind | None:
+        """None for 0, and for a number of a later release."""
+        return self.members[number] if 0 < number < len(self.members) else None
+
     def unknown_in(self, numbers: bytes) -> bytes:
         """The numbers that this release has no name for."""
         return numbers.translate(None, self._known)
@@ -68,11 +75,12 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
     numbers: the result numbers, a byte each, to count them or pass them on.
     """
 
-    __slots__ = ("_parts", "_starts", "_table", "are_ok", "numbers")
+    __slots__ = ("_parts", "_reasons", "_starts", "_table", "are_ok", "numbers")
 
     def __init__(self, table: ResultTable[ResultKind], parts: Sequence[tuple[int, bytes]]) -> None:
         """parts: for each request that carried the events, the time of its first event and its result numbers."""
         self._table, self._parts = table, parts
+        self._reasons: dict[int, ResultKind | None] = {}
         # _starts: the position of each part's first event.
         if len(parts) == 1:
             self.numbers, self._starts = parts[0][1], [0]
@@ -87,7 +95,10 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         for start, (timestamp, numbers) in zip(self._starts, self._parts, strict=False):
             for found in find(numbers):
                 offset = found.start()
-                yield start + offset, Outcome(members[numbers[offset]], timestamp + offset)
+                yield (
+                    start + offset,
+                    Outcome(members[numbers[offset]], timestamp + offset, self._reasons.get(start + offset)),
+                )
 
     def __bool__(self) -> bool:
         return self.are_ok and bool(self.numbers)
@@ -105,13 +116,14 @@ class Outcomes(Sequence[Outcome[ResultKind]]):
         number = self.numbers[index]
         position = index if index >= 0 else index + len(self.numbers)
         part = bisect_right(self._starts, position) - 1
-        return Outcome(self._table.members[number], self._parts[part][0] + position - self._starts[part])
+        timestamp = self._parts[part][0] + position - self._starts[part]
+        return Outcome(self._table.members[number], timestamp, self._reasons.get(position))
 
     def __iter__(self) -> Iterator[Outcome[ResultKind]]:
-        members = self._table.members
-        for timestamp, numbers in self._parts:
+        members, reason_at = self._table.members, self._reasons.get
+        for start, (timestamp, numbers) in zip(self._starts, self._parts, strict=False):
             for offset, number in enumerate(numbers):
-                yield Outcome(members[number], timestamp + offset)
+                yield Outcome(members[number], timestamp + offset, reason_at(start + offset))
 
     def __eq__(self, other: object) -> bool:
         return list(self) == list(other) if isinstance(other, Sequence) else NotImplemented

@@ -21,6 +21,7 @@ from raftpay.ledger import (
     BATCH_EVENTS_MAX,
     Account,
     AccountFlag,
+    Transaction,
     Transfer,
     TransferFlag,
     logged,
@@ -34,7 +35,7 @@ ENVELOPE_BYTES_MAX: Final = 128
 EVENTS_BYTES_MAX: Final = MESSAGE_BYTES_MAX - ENVELOPE_BYTES_MAX
 DEADLINE_S_MAX: Final = 86_400.0
 
-Event = TypeVar("Event", bound=Account | Transfer)
+Event = TypeVar("Event", bound=Account | Transfer | Transaction)
 Item = TypeVar("Item")
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
@@ -48,14 +49,14 @@ _FOUND: Final = re.compile(r", got `[^`]*`")
 
 @dataclass(frozen=True, slots=True)
 class EventKind(Generic[Event, ResultKind]):
-    """The differences between the two kinds of events.
+    """The differences between the kinds of events.
 
     name: what callers name the list of them. imported: their flag IMPORTED. part_events: longer lists are split; fewer
         only in simulations.
     """
 
     name: str
-    operation: Operation[Any, tuple[int, bytes]]  # Any: the events are encoded here
+    operation: Operation[Any, Any]  # Any: the events are encoded here, and its lane reads the reply
     struct: type[Event]
     decoder: msgspec.msgpack.Decoder[list[Event]]
     results: ResultTable[ResultKind]
@@ -96,11 +97,13 @@ class EventBatch(Struct, frozen=True, gc=False):
     body: the events one after another, without the header of their array.
     count: the number of events.
     is_alone: they must not share a request with the events of other calls.
+    more: what they count towards the limit of a request, besides their number.
     """
 
     body: bytes
     count: int
     is_alone: bool
+    more: int = 0
 
     def ids(self) -> list[str]:
         """The ids of its events. Decoded on demand, because they are needed only after a failure."""
@@ -165,10 +168,11 @@ def _encode_some(
     ]
 
 
-def _encode_checked(kind: EventKind[Event, Any], events: Sequence[Event], first: int) -> tuple[bytes, bool, bool]:
+def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> tuple[bytes, bool, bool]:
     """Return the events' bytes, whether they must stay in one request, and whether they need it for themselves.
 
     A chain that is left open would take in the next caller's events. An import is all of a request, or none.
+    Any: accounts or transfers.
     """
     try:
         encoded = logged.encode_events(events)

@@ -8,7 +8,7 @@ import asyncio
 import hashlib
 import os
 import random
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -31,7 +31,7 @@ from raftpay.client.arguments import (
 from raftpay.client.attempts import carry
 from raftpay.client.changes import PAGE_EVENTS, async_changes_of
 from raftpay.client.connection import Connections
-from raftpay.client.creating import Creation, check_known
+from raftpay.client.creating import MOMENT_S, Creation, add_reasons, check_known
 from raftpay.client.doubts import Doubts
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.client.lanes import EventLane
@@ -40,6 +40,7 @@ from raftpay.client.lookups import LOOKUP_LANES_MAX, SHARED_BYTES_MAX, LookupLan
 from raftpay.client.paging import async_items_of
 from raftpay.client.routing import Effort, Router
 from raftpay.client.session import Session
+from raftpay.client.transactions import TRANSACTION_EVENTS, TransactionCreation, TransactionOutcome, TransactionOutcomes
 from raftpay.errors import ConfigError, ProtocolError, Rejected
 from raftpay.indicators import Samples
 from raftpay.ledger import (
@@ -55,6 +56,8 @@ from raftpay.ledger import (
     OperatorAction,
     OperatorResult,
     Page,
+    Transaction,
+    TransactionRecord,
     Transfer,
     TransferQuery,
     TransferRecord,
@@ -62,6 +65,7 @@ from raftpay.ledger import (
 from raftpay.operations import (
     AccessInfo,
     AccountAct,
+    AccountUpdate,
     Asked,
     BalanceAt,
     ChangesAfter,
@@ -171,6 +175,7 @@ class AsyncClient:
         # The blocking twin uses it, too.
         self.account_creation: Final = Creation(ACCOUNT_EVENTS, self._open_lane)
         self.transfer_creation: Final = Creation(TRANSFER_EVENTS, self._open_lane)
+        self.transaction_creation: Final = TransactionCreation(TRANSACTION_EVENTS, self._open_lane)
         # Acts (method and parameters) that were sent and may have happened.
         self._doubts: Final = Doubts()
         # Created by the first call, which also ties the client to its event loop.
@@ -212,7 +217,19 @@ class AsyncClient:
         sent_before: pass True if another process or an earlier run may have sent some of these ids, as when a task
             is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected.
         """
-        return await self.transfer_creation.create(transfers, self._deadline(deadline_s), sent_before=sent_before)
+        deadline_s, clock = self._deadline(deadline_s), asyncio.get_running_loop().time
+        began_s = clock()
+        outcomes = await self.transfer_creation.create(transfers, deadline_s, sent_before=sent_before)
+        if not outcomes.are_ok and CreateTransferResult.ID_ALREADY_FAILED in outcomes.numbers:
+            ask = partial(self._look_up, Operations.lookup_refusals, read="linearizable")
+            try:
+                await add_reasons(
+                    outcomes, transfers, lambda ids: ask(ids, deadline_s=max(began_s + deadline_s - clock(), MOMENT_S))
+                )
+            except asyncio.CancelledError:
+                self.transfer_creation.doubt(transfers)
+                raise
+        return outcomes
 
     async def create_account(
         self, account: Account, *, deadline_s: float | None = None, sent_before: bool = False
@@ -225,6 +242,44 @@ class AsyncClient:
     ) -> Outcome[CreateTransferResult]:
         """Make one transfer. Concurrent calls from many tasks share requests."""
         return (await self.create_transfers([transfer], deadline_s=deadline_s, sent_before=sent_before))[0]
+
+    async def create_transactions(
+        self, transactions: Sequence[Transaction], *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> TransactionOutcomes:
+        """Make transactions, in order. Of each, all legs take effect or none; sending it again gives the same answer.
+
+        sent_before: as for create_transfers.
+        """
+        creation, deadline_s = self.transaction_creation, self._deadline(deadline_s)
+        return cast(TransactionOutcomes, await creation.create(transactions, deadline_s, sent_before=sent_before))
+
+    async def create_transaction(
+        self, transaction: Transaction, *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> TransactionOutcome:
+        """Make one transaction. Concurrent calls share requests."""
+        return (await self.create_transactions([transaction], deadline_s=deadline_s, sent_before=sent_before))[0]
+
+    async def reverse_transaction(
+        self,
+        transaction_id: str,
+        target_id: str,
+        metadata: dict[str, str] | None = None,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+    ) -> TransactionOutcome:
+        """Undo all legs of the transaction `target_id`, or none, with a new transaction that has the first id."""
+        reversal = Transaction(transaction_id, metadata=metadata, reverses=target_id)
+        return await self.create_transaction(reversal, deadline_s=deadline_s, sent_before=sent_before)
+
+    async def update_account(
+        self, account_id: str, metadata: Mapping[str, str | None], *, deadline_s: float | None = None
+    ) -> Outcome[OperatorResult]:
+        """Set keys of an account's metadata; None removes a key, and other keys stay. Raises like `operate`."""
+        pairs = dict(metadata) if isinstance(metadata, Mapping) else metadata
+        return _acted(
+            await self._ask(Operations.update_account, AccountUpdate(account_id, pairs), deadline_s=deadline_s)
+        )
 
     async def operate(
         self,
@@ -240,9 +295,7 @@ class AsyncClient:
         could overtake a later action. Look at the account before sending it again.
         """
         request = AccountAct(action, account_id, overdraft_limit)
-        timestamp, number = await self._ask(Operations.operate, request, deadline_s=deadline_s)
-        check_known(OPERATOR_RESULTS, bytes([number]))
-        return Outcome(OPERATOR_RESULTS.members[number], timestamp)
+        return _acted(await self._ask(Operations.operate, request, deadline_s=deadline_s))
 
     async def lookup_accounts(self, ids: Sequence[str], **how: Unpack[How]) -> list[AccountRecord | None]:
         """Return the account of each id, in order; None if there is none."""
@@ -251,6 +304,10 @@ class AsyncClient:
     async def lookup_transfers(self, ids: Sequence[str], **how: Unpack[How]) -> list[TransferRecord | None]:
         """Return the transfer of each id, in order; None if there is none."""
         return await self._look_up(Operations.lookup_transfers, ids, **how)
+
+    async def lookup_transactions(self, ids: Sequence[str], **how: Unpack[How]) -> list[TransactionRecord | None]:
+        """Return the transaction of each id, in order; None if there is none, or it was refused."""
+        return await self._look_up(Operations.lookup_transactions, ids, **how)
 
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
@@ -428,7 +485,7 @@ class AsyncClient:
             partial(Connections, secure=self._secure, known=self._known, given=self._addresses),
             silence_s_max=self._silence_s_max,
             zone=self._zone,
-            creations=(self.account_creation, self.transfer_creation),
+            creations=(self.account_creation, self.transfer_creation, self.transaction_creation),
         )
         return self._session
 
@@ -511,3 +568,9 @@ class AsyncClient:
                 self._doubts.add(act)
         self._doubts.settle(act)
         return answer
+
+
+def _acted(reply: tuple[int, int]) -> Outcome[OperatorResult]:
+    timestamp, number = reply
+    check_known(OPERATOR_RESULTS, bytes([number]))
+    return Outcome(OPERATOR_RESULTS.members[number], timestamp)

@@ -19,8 +19,8 @@ from raftpay.wire.sockets import dial
 from raftpay.wire.tls import Call
 
 CONNECT_TIMEOUT_S: Final = 1.0
-# Of a response: a page of thousands of records is longer than any request may be.
-ANSWER_BYTES_MAX: Final = 64 * 1024 * 1024
+# Of a response: the events of the longest chain, each with the most metadata.
+ANSWER_BYTES_MAX: Final = 128 * 1024 * 1024
 UNANSWERED_MAX: Final = 1024
 
 # How a sent request ended: its response, or the loss of the connection. Called exactly once.

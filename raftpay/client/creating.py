@@ -6,14 +6,16 @@ open.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
-from typing import Any, Final, Generic
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, ClassVar, Final, Generic
 
-from raftpay.client.answers import Outcomes, ResultKind, ResultTable
+from raftpay.client.answers import TRANSFER_RESULTS, Outcomes, ResultKind, ResultTable
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
 from raftpay.client.doubts import Doubts
 from raftpay.client.lanes import Answer, Call, EventLane
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
 from raftpay.ledger.results import STATE
 
 # What remains of a deadline that expires between two parts of a long list.
@@ -27,9 +29,13 @@ class Creation(Generic[Event, ResultKind]):
     doubts: events that were sent and may have happened.
     """
 
+    lane: ClassVar[type[EventLane]] = EventLane
+
     def __init__(
-        self, kind: EventKind[Event, ResultKind], open_lane: Callable[["Creation[Any, Any]"], EventLane]
-    ) -> None:  # Any: differs between the kinds
+        self,
+        kind: EventKind[Event, ResultKind],
+        open_lane: Callable[["Creation[Any, Any]"], EventLane],  # Any: differs between the kinds
+    ) -> None:
         self.kind = kind
         self.doubts: Final = Doubts()
         self._open_lane = open_lane
@@ -41,7 +47,7 @@ class Creation(Generic[Event, ResultKind]):
         """Return an Outcome for each event. Raises ClientError; sent_before: as for AsyncClient.create_transfers."""
         try:
             self._lane = lane = self._open_lane(self)
-            batches = encode_events(self.kind, events)
+            batches = self._encode(events)
             deadline_s = check_deadline(deadline_s)
             if len(batches) == 1:
                 answers = [await lane.finish(lane.send(batches[0], deadline_s))]
@@ -50,7 +56,7 @@ class Creation(Generic[Event, ResultKind]):
         except (NotCommitted, Rejected) as error:
             self.check_denial(error, events, sent_before=sent_before)
             raise
-        outcomes = Outcomes(self.kind.results, answers)
+        outcomes = self._outcomes(answers)
         if outcomes.are_ok:
             return outcomes
         if self.kind.results.unknown_in(outcomes.numbers):
@@ -60,6 +66,12 @@ class Creation(Generic[Event, ResultKind]):
             refused = outcomes.refused()
             self.doubts.settle(events[place].id for place, one in refused if one.result.result_class is STATE)
         return outcomes
+
+    def _encode(self, events: Sequence[Event]) -> list[EventBatch]:
+        return encode_events(self.kind, events)
+
+    def _outcomes(self, answers: Sequence[Answer]) -> Outcomes[ResultKind]:
+        return Outcomes(self.kind.results, [answer[:2] for answer in answers])
 
     def doubt(self, events: Sequence[Event]) -> None:
         """These may have happened, and their caller has not been told."""
@@ -96,7 +108,7 @@ class Creation(Generic[Event, ResultKind]):
         except (NotCommitted, Rejected) as error:
             if not answers:
                 raise
-            done = sum(len(numbers) for _, numbers in answers)
+            done = sum(len(numbers) for _, numbers, _ in answers)
             raise OutcomeUnknown(
                 f"the first {done} events have their results, the {batch.count} after them do not: {error.args[0]}",
                 "Send the same list again, with the same ids: what took effect gives `exists`",
@@ -124,3 +136,17 @@ def _ids(events: Sequence[Event]) -> list[str]:
     """The ids of the caller's arguments, if they have any."""
     given = events if isinstance(events, list | tuple) else []
     return [id_ for event in given if isinstance(id_ := getattr(event, "id", None), str)]
+
+
+async def add_reasons(
+    outcomes: Outcomes[CreateTransferResult],
+    transfers: Sequence[Transfer],
+    look_up: Callable[[list[str]], Awaitable[list[int]]],
+) -> None:
+    """Ask why the spent ids were refused. The outcomes are true without that, so a failure is no error."""
+    spent = [place for place, number in enumerate(outcomes.numbers) if number == CreateTransferResult.ID_ALREADY_FAILED]
+    with contextlib.suppress(ClientError):
+        for first in range(0, len(spent), QUERY_LIMIT_MAX):
+            places = spent[first : first + QUERY_LIMIT_MAX]
+            numbers = await look_up([transfers[place].id for place in places])
+            outcomes._reasons.update(zip(places, map(TRANSFER_RESULTS.refusal_of, numbers), strict=True))

@@ -26,7 +26,7 @@ from raftpay.client.connection import Connection, Connections, Ending
 from raftpay.client.doubts import Doubts
 from raftpay.client.routing import SEND_AGAIN, Effort, Router
 from raftpay.errors import ClientError, NotCommitted, ProtocolError
-from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.ledger import BATCH_EVENTS_MAX, Receipt
 from raftpay.operations import Operation
 from raftpay.wire.rpc import RpcResponse, decode_value
 
@@ -37,8 +37,8 @@ WAITING_EVENTS_MAX: Final = 1_000_000
 # Calls are searched for passed deadlines no more often than this, because there may be very many.
 EXPIRE_EVERY_S: Final = 0.01
 
-# Result numbers of one call's events, and the time of the first.
-Answer = tuple[int, bytes]
+# The time of the first of one call's events, their result numbers, and their receipts if they are transactions.
+Answer = tuple[int, bytes, Sequence[Receipt]]
 # What a lane gives each of its calls.
 Share = TypeVar("Share")
 
@@ -119,7 +119,7 @@ def take_together(queue: deque[Call], size_bytes_max: int = EVENTS_BYTES_MAX) ->
         if call.done.done():
             queue.popleft()
             continue
-        count += call.batch.count
+        count += call.batch.count + call.batch.more
         size_bytes += len(call.batch.body)
         is_full = count > BATCH_EVENTS_MAX or size_bytes > size_bytes_max
         if taken and (is_full or call.is_alone):
@@ -416,4 +416,4 @@ class EventLane(Lane[Answer]):
         timestamp, numbers = decode_value(self._operation.reply_decoder, response.result)
         if len(numbers) != count:
             raise ProtocolError(f"{len(numbers)} results came for {count} events")
-        return lambda start, end: (timestamp + start, numbers[start:end])
+        return lambda start, end: (timestamp + start, numbers[start:end], ())

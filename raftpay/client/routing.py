@@ -27,13 +27,19 @@ from raftpay.wire.rpc import RpcError, explained
 # Addresses that one client remembers: those it was given, and those that nodes named as the leader's.
 ADDRESSES_MAX: Final = 16
 # What an action changes, and so where its caller can see whether it happened.
-_CHANGED: Final = {"operate": "the account", "add_member": "the members", "remove_member": "the members"}
+_CHANGED: Final = {
+    "operate": "the account",
+    "update_account": "the account",
+    "add_member": "the members",
+    "remove_member": "the members",
+}
 GO_ON: Final = "Find out which payments are missing, then continue with a new client"
 # Another process may have sent the same ids: a client speaks only of its own attempts.
 SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send it again, with the same ids"
 ASK_AGAIN: Final = "A query changes nothing: it is safe to try again"
 # A node speaks only of the attempt that it refused.
 _NOTHING_WRITTEN: Final = re.compile(r"([Nn])othing was (written|changed)")
+_UNKNOWN_FIELD: Final = re.compile(r"^\S+: (object contains unknown field|expected array of at most length)")
 # A new leader is elected within some 300 ms: the search must not add much to that.
 SEARCH_PAUSE_S: Final = 0.01
 SEARCH_PAUSE_S_MAX: Final = 0.1
@@ -274,7 +280,7 @@ class Effort:
             self._problem = f"{self.address}: {error.code}: {message}"
         if error.code == "not_leader":
             self.router.name_leader(error.leader, by=self.address)
-        if error.code == "method_not_found" and self._kind is Kind.QUESTION and not self.is_aimed and not self._pauses:
+        if _is_too_new(error) and self._kind is Kind.QUESTION and not self.is_aimed and not self._pauses:
             # During an upgrade another node may know it: ask each of them once.
             return self._elsewhere()
         if then is _Then.NEVER:
@@ -291,8 +297,9 @@ class Effort:
         return self._elsewhere()
 
     def _rejection(self, told: str, error: RpcError) -> Rejected:
-        if error.code == "method_not_found":
+        if _is_too_new(error):
             told = f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({told})"
+            return Rejected(told, code="unsupported")
         # As the caller knows it.
         field = re.sub("^events", self.method.removeprefix("create_"), error.field)
         return (CursorLost if error.reason == CursorLost.code else Rejected)(told, code=error.reason, field=field)
@@ -378,6 +385,11 @@ class Effort:
         address = self.router.choose(set(), wants_leader=self._wants_leader)
         assert address is not None, "a router knows at least one address"
         return address
+
+
+def _is_too_new(error: RpcError) -> bool:
+    """Whether the node does not know the method, or a field that this client has checked."""
+    return error.code == "method_not_found" or (error.code == "invalid" and bool(_UNKNOWN_FIELD.search(error.message)))
 
 
 def _of_one_attempt(message: str) -> str:

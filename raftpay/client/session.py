@@ -11,7 +11,6 @@ from raftpay.client.changes import Tail
 from raftpay.client.connection import Connections, Patience
 from raftpay.client.creating import Creation
 from raftpay.client.inquiry import Inquiry
-from raftpay.client.lanes import EventLane
 from raftpay.client.lookups import LookupLane
 from raftpay.client.neighbours import Neighbours
 from raftpay.client.routing import Router
@@ -48,7 +47,7 @@ class Session:
         self.neighbours: Final = Neighbours(zone, self.connections, router)
         self.tail: Final = Tail(self.connections, router, self.neighbours)
         self.lanes: Final = {
-            creation.kind.name: EventLane(creation.kind.operation, self.connections, router, creation.doubts)
+            creation.kind.name: creation.lane(creation.kind.operation, self.connections, router, creation.doubts)
             for creation in creations
         }
         # By method and `read`.

@@ -19,6 +19,7 @@ from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
 from raftpay.client.creating import Creation
 from raftpay.client.paging import items_of
 from raftpay.client.runner import Call, Runner
+from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.ledger import (
     Account,
@@ -29,6 +30,7 @@ from raftpay.ledger import (
     Change,
     CreateAccountResult,
     CreateTransferResult,
+    Transaction,
     Transfer,
     TransferQuery,
     TransferRecord,
@@ -136,6 +138,37 @@ class Client:
         """Make one transfer. Concurrent calls from many threads share requests."""
         return self.create_transfers([transfer], deadline_s=deadline_s, sent_before=sent_before)[0]
 
+    def create_transactions(
+        self, transactions: Sequence[Transaction], *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> TransactionOutcomes:
+        """Make transactions, in order. Of each, all legs take effect or none."""
+        return self._create(
+            self._client.transaction_creation,
+            transactions,
+            lambda client: client.create_transactions(transactions, deadline_s=deadline_s, sent_before=sent_before),
+            deadline_s,
+            sent_before=sent_before,
+        )
+
+    def create_transaction(
+        self, transaction: Transaction, *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> TransactionOutcome:
+        """Make one transaction. Concurrent calls share requests."""
+        return self.create_transactions([transaction], deadline_s=deadline_s, sent_before=sent_before)[0]
+
+    def reverse_transaction(
+        self,
+        transaction_id: str,
+        target_id: str,
+        metadata: dict[str, str] | None = None,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+    ) -> TransactionOutcome:
+        """Undo all legs of the transaction `target_id`, or none, with a new transaction that has the first id."""
+        reversal = Transaction(transaction_id, metadata=metadata, reverses=target_id)
+        return self.create_transaction(reversal, deadline_s=deadline_s, sent_before=sent_before)
+
     def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
         """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""
         return items_of(self.account_transfers, query, how)
@@ -160,6 +193,8 @@ class Client:
 
     changes_page = _blocking(AsyncClient.changes_page)
     operate = _blocking(AsyncClient.operate)
+    update_account = _blocking(AsyncClient.update_account)
+    lookup_transactions = _blocking(AsyncClient.lookup_transactions)
     lookup_accounts = _blocking(AsyncClient.lookup_accounts)
     lookup_transfers = _blocking(AsyncClient.lookup_transfers)
     account_transfers = _blocking(AsyncClient.account_transfers)

@@ -18,6 +18,7 @@ from raftpay.ledger.records import (
     CurrencyTotals,
     Page,
     Results,
+    TransactionRecord,
     TransferQuery,
     TransferRecord,
 )

@@ -7,7 +7,6 @@ was there: one that names it or a later account, or one that is younger if the a
 command can change that. Those that no row proves come at the switch to version 4.
 """
 
-import re
 from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -16,13 +15,15 @@ from msgspec.structs import replace
 
 from raftpay.ledger.books import Books
 from raftpay.ledger.history import History
-from raftpay.ledger.queries import Queries
+from raftpay.ledger.metadata import pairs_of
+from raftpay.ledger.notes import NoteKind, details
+from raftpay.ledger.queries import METADATA_PER_PAGE_MAX, OWN, Queries, is_shown, transaction_of
 from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import BalancedRow
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.transfers import EXPIRY, KINDS, PENDING, POST, REVERSAL, VOID
-from raftpay.ledger.types import ACTS, AccountFlag, TransferFlag
+from raftpay.ledger.transfers import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.types import ACTS, LOCAL_CALLER, AccountFlag, TransferFlag
 
 # The work of a slice, and of a page of which its reader may see little.
 EVENTS_PER_SLICE: Final = 128
@@ -39,15 +40,38 @@ _KINDS: Final[dict[int, tuple[str, PendingStatus]]] = {
     VOID: ("hold.voided", ""),
     EXPIRY: ("hold.expired", "expired"),
 }
-_ACT_KINDS: Final = {
-    "freeze": "account.frozen",
-    "unfreeze": "account.unfrozen",
-    "set_overdraft_limit": "account.limit_set",
+_NOTE_KINDS: Final = {
+    NoteKind.FREEZE: "account.frozen",
+    NoteKind.UNFREEZE: "account.unfrozen",
+    NoteKind.OVERDRAFT_LIMIT: "account.limit_set",
+    NoteKind.METADATA: "account.metadata_set",
 }
-# The reference of an act. Only the caller without a name has spaces.
-_ACT: Final = re.compile(r"(?:a program on this machine|(?P<by>\S+)) (?P<what>.*)")
-# The ledger's own accounts begin like this, and belong to no token.
-_OWN: Final = "raftpay "
+_VERBS: Final = {
+    "freeze": NoteKind.FREEZE,
+    "unfreeze": NoteKind.UNFREEZE,
+    "set_overdraft_limit": NoteKind.OVERDRAFT_LIMIT,
+}
+# The one name with spaces.
+_NAMELESS: Final = "a program on this machine "
+
+
+class RecordedAct(NamedTuple):
+    """An entry of the record of acts (acts.py)."""
+
+    time: int
+    by: str
+    what: str
+
+    @classmethod
+    def of(cls, id_: str, reference: str) -> "RecordedAct":
+        by, _, what = reference.replace(_NAMELESS, f"{LOCAL_CALLER} ", 1).partition(" ")
+        return cls(int(id_.partition(" ")[2]), by, what)
+
+    @property
+    def account_id(self) -> str:
+        """That it froze, unfroze or limited; "" for other acts."""
+        words = self.what.split(" ")
+        return words[1] if words[0] in _VERBS else ""
 
 
 class Position(NamedTuple):
@@ -70,6 +94,10 @@ class Changes:
         return Position(len(self._books.transfers), len(self._books.accounts))
 
     @property
+    def _switch(self) -> Position | None:
+        return self.extent
+
+    @property
     def end(self) -> Position | None:
         return self.extent
 
@@ -81,11 +109,13 @@ class Changes:
 
     def page(self, at: Position, *, limit: int, timeline: str, prefix: str = "") -> Slices[ChangePage]:
         """The events from this position on. timeline: what cursors begin with. prefix: of the accounts to show."""
-        page = _Page(self._books, self._queries, at, timeline=timeline, prefix=prefix)
+        page = _Page(self, at, timeline=timeline, prefix=prefix)
         chains: deque[list[BalancedRow]] = deque()
         holds: dict[int, Movement] = {}
-        last = sum(at) + EVENTS_PER_PAGE_MAX
-        while len(page.items) < min(limit, ITEMS_PER_PAGE_MAX) and sum(page.at) < last and not self.is_end(page.at):
+        limit, last = min(limit, ITEMS_PER_PAGE_MAX), sum(at) + EVENTS_PER_PAGE_MAX
+        while len(page.items) < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
+            if self.is_end(page.at):
+                break
             if not chains and page.at.row < self.extent.row:
                 chains = yield from self._chains(page.at.row, limit)
                 holds = yield from self._expired(chains)
@@ -105,7 +135,7 @@ class Changes:
             assert first < last, "the ledger has only whole chains"
             for row in self._history.balanced_rows(first, last):
                 chain.append(row)
-                if not row.movement.flags & _LINKED:
+                if not _is_linked(row.movement):
                     chains.append(chain)
                     chain = []
             first = last
@@ -122,38 +152,34 @@ class Changes:
         accounts, account = self._books.accounts, at.account
         if account == len(accounts):
             return False
+        if accounts.callers[account]:
+            return accounts.first_rows[account] <= at.row
         if not chain or (account and accounts.flags[account - 1] & _LINKED):
             return True
-        is_dated = not accounts.flags[account] & _IMPORTED_ACCOUNT and not accounts.ids[account].startswith(_OWN)
+        is_dated = not accounts.flags[account] & _IMPORTED_ACCOUNT and not accounts.ids[account].startswith(OWN)
         for row in chain:
             named, time = max(row.movement.debit, row.movement.credit), row.movement.timestamp
             if accounts.ids[row.movement.debit] == ACTS:
-                act = act_of(row.movement)
+                act = RecordedAct.of(row.movement.id, row.movement.reference)
                 named, time = max(named, accounts.rows.get(act.account_id, 0)), act.time
             if account <= named or (is_dated and accounts.created_at[account] < time):
                 return True
         return False
 
 
-def act_of(row: Movement) -> Change:
-    """The event of a row of the record of acts, without its place. Its id has its real time."""
-    said = _ACT.fullmatch(row.reference)
-    assert said is not None, row.reference
-    change = Change(0, "", "admin.acted", int(row.id.partition(" ")[2]), said["by"] or "", act=said["what"])
-    verb, *rest = change.act.split(" ")
-    if verb not in _ACT_KINDS:
-        return change
-    limit = int(rest[1]) if rest[1:] else None
-    return replace(change, kind=_ACT_KINDS[verb], account_id=rest[0], overdraft_limit=limit, act="")
+def _is_linked(row: Movement) -> bool:
+    """Whether the next row belongs with it. The note of a transaction follows its last leg."""
+    return bool(row.flags & _LINKED or (row.transaction_id and row.flags != NOTE))
 
 
 class _Page:
-    """A page being filled. at: after the last event, shown or not."""
+    """A page being filled. at: after the last event, shown or not. size: the characters of metadata in it."""
 
-    def __init__(self, books: Books, queries: Queries, at: Position, *, timeline: str, prefix: str) -> None:
-        self._accounts, self._queries, self._first_row = books.accounts, queries, books.transfers.first_number
-        self._timeline, self._prefix = timeline, prefix
-        self.at = at
+    def __init__(self, changes: Changes, at: Position, *, timeline: str, prefix: str) -> None:
+        self._accounts, self._history, self._queries = changes._books.accounts, changes._history, changes._queries
+        self._first_row, self._timeline, self._prefix = changes.start.row, timeline, prefix
+        self._switch = changes._switch
+        self.at, self.size = at, 0
         self.items: list[Change] = []
 
     @property
@@ -164,26 +190,33 @@ class _Page:
     def _sequence(self) -> int:
         return self.at.row - self._first_row + self.at.account
 
-    def _shows(self, account_id: str) -> bool:
-        return not self._prefix or (account_id.startswith(self._prefix) and not account_id.startswith(_OWN))
-
     def add_accounts(self) -> Slices[None]:
         """Adds the next account, and the rest of its chain."""
         accounts, is_linked = self._accounts, True
         while is_linked:
             account = self.at.account
             self.at, is_linked = Position(self.at.row, account + 1), bool(accounts.flags[account] & _LINKED)
-            if self._shows(accounts.ids[account]):
+            if is_shown(accounts.ids[account], self._prefix):
                 self.items.append(self._opening(account, is_linked=is_linked))
+                self.size += len(accounts.first_metadata[account])
             if not self.at.account % EVENTS_PER_SLICE:
                 yield
         self._end_chain()
 
     def add_rows(self, chain: Sequence[BalancedRow], holds: dict[int, Movement]) -> Slices[None]:
         for count, row in enumerate(chain, 1):
+            movement = row.movement
             self.at = Position(self.at.row + 1, self.at.account)
-            if (change := self._change(row, holds)) is not None:
+            if movement.flags == NOTE:
+                change = self._transaction(movement, chain) if movement.id else self._alteration(movement)
+            elif self._accounts.ids[movement.debit] == ACTS:
+                change = self._act(movement)
+            else:
+                movement = holds[movement.link] if movement.flags == EXPIRY else movement
+                change = self._move(row, movement)
+            if change is not None:
                 self.items.append(change)
+                self.size += len(movement.metadata)
             if not count % EVENTS_PER_SLICE:
                 yield
         self._end_chain()
@@ -203,38 +236,86 @@ class _Page:
             debits_posted=0,
             credits_pending=0,
             credits_posted=0,
+            metadata=pairs_of(self._accounts.first_metadata[account]),
         )
         return Change(
             self._sequence,
             self.cursor,
             "account.opened",
             now.created_at,
+            now.by,
             balances={now.id: BalanceRecord(now.created_at, 0, 0, 0, 0)},
             is_linked=is_linked,
             account_id=now.id,
             account=record,
+            currency=now.currency,
         )
 
-    def _change(self, row: BalancedRow, holds: dict[int, Movement]) -> Change | None:
+    def _move(self, row: BalancedRow, shown: Movement) -> Change | None:
+        """shown: the row itself, or the hold that expires in it."""
         movement, ids = row.movement, self._accounts.ids
-        if ids[movement.debit] == ACTS:
-            act = act_of(movement)
-            return replace(act, sequence=self._sequence, cursor=self.cursor) if self._shows(act.account_id) else None
         balances = {
             account_id: BalanceRecord(movement.timestamp, *after, movement.id)
             for account_id, after in ((ids[movement.debit], row.debit), (ids[movement.credit], row.credit))
-            if self._shows(account_id)
+            if is_shown(account_id, self._prefix)
         }
         if not balances:
             return None
         kind, status = _KINDS[movement.flags & KINDS]
-        transfer = self._queries.record_of(holds[movement.link] if movement.flags == EXPIRY else movement)
+        transfer = self._queries.record_of(shown, status)
         return Change(
             self._sequence,
             self.cursor,
             kind,
             movement.timestamp,
-            transfer=replace(transfer, pending_status=status) if status else transfer,
-            balances=balances,
-            is_linked=bool(movement.flags & _LINKED),
+            movement.caller,
+            transfer,
+            balances,
+            _is_linked(movement),
         )
+
+    def _transaction(self, note: Movement, chain: Sequence[BalancedRow]) -> Change | None:
+        # A reader may resume between two legs.
+        legs = chain[:-1] if chain[0].movement.row == note.link else self._history.balanced_rows(note.link, note.row)
+        records = [self._queries.record_of(leg.movement, _KINDS[leg.movement.flags & KINDS][1]) for leg in legs]
+        whole = transaction_of(note, legs, records, self._prefix)
+        if whole is None:
+            return None
+        return Change(
+            self._sequence,
+            self.cursor,
+            "transaction.made",
+            note.timestamp,
+            note.caller,
+            balances=whole.balances,
+            transaction=whole,
+        )
+
+    def _alteration(self, note: Movement) -> Change | None:
+        account_id, found = self._accounts.ids[note.debit], details(note)
+        if not is_shown(account_id, self._prefix):
+            return None
+        return Change(
+            self._sequence,
+            self.cursor,
+            _NOTE_KINDS[NoteKind(note.code)],
+            found.time,
+            note.caller,
+            account_id=account_id,
+            currency=self._accounts.currencies[note.debit],
+            overdraft_limit=found.overdraft_limit if note.code == NoteKind.OVERDRAFT_LIMIT else None,
+            metadata=pairs_of(note.metadata) if note.code == NoteKind.METADATA else None,
+        )
+
+    def _act(self, row: Movement) -> Change | None:
+        act = RecordedAct.of(row.id, row.reference)
+        change = Change(self._sequence, self.cursor, "admin.acted", act.time, act.by, act=act.what)
+        # Since the switch, a note has said the same.
+        if not act.account_id or (self._switch is not None and row.row >= self._switch.row):
+            return None if self._prefix else change
+        verb, account_id, *limit = act.what.split(" ")
+        if not is_shown(account_id, self._prefix):
+            return None
+        currency, value = self._accounts.currencies[self._accounts.rows[account_id]], int(limit[0]) if limit else None
+        kind = _NOTE_KINDS[_VERBS[verb]]
+        return replace(change, kind=kind, account_id=account_id, currency=currency, overdraft_limit=value, act="")

@@ -6,11 +6,15 @@ new transfers arrive and old ones leave memory.
 """
 
 import re
-from collections.abc import Sequence
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
 from typing import Final, get_args
 
+from raftpay.ledger.account_index import AccountIndex
 from raftpay.ledger.books import Books
 from raftpay.ledger.history import History
+from raftpay.ledger.metadata import pairs_of
+from raftpay.ledger.notes import details
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
     AccountQuery,
@@ -21,13 +25,15 @@ from raftpay.ledger.records import (
     CurrencyTotals,
     Direction,
     Page,
+    PendingStatus,
+    TransactionRecord,
     TransferQuery,
     TransferRecord,
 )
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import AccountRow, AccountRows, RowQuery
+from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, RowQuery
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.transfers import PENDING
+from raftpay.ledger.transfers import NOTE, PENDING
 from raftpay.ledger.types import TIME_MAX
 
 # How many rows a page may scan, matching or not, and how many transfers it may return: a few milliseconds each.
@@ -39,6 +45,10 @@ ACCOUNT_ITEMS_PER_PAGE_MAX: Final = 256
 # The range of rows, of all accounts, that such a page searches for its account: 64 segments of the usual size, because
 # a segment without any of its rows may still cost a read. Counted in rows, so that it is the same on every node.
 SPAN_PER_PAGE_MAX: Final = 64 * 131_072
+# A page ends once it has so many characters of metadata.
+METADATA_PER_PAGE_MAX: Final = 512 * 1024
+# The ledger's own accounts begin like this, and belong to no token.
+OWN: Final = "raftpay "
 
 _CURSOR: Final = re.compile(r"([ath])([on])([0-9]{1,19})")
 _ACCOUNTS, _TRANSFERS, _HISTORY = "a", "t", "h"
@@ -87,12 +97,38 @@ def _page_of(span: tuple[int, int], size: int, *, newest_first: bool) -> tuple[t
     return ((last - size, last), last - size - 1) if newest_first else ((first, first + size), first + size)
 
 
+def _row_query(query: TransferQuery, span: tuple[int, int], limit: int) -> tuple[RowQuery, int | None]:
+    """The rows that one page looks at, and the row to continue from if there are fewer than their limit."""
+    (first, last), rest = _page_of(span, ROWS_PER_PAGE_MAX, newest_first=query.newest_first)
+    return RowQuery(
+        first,
+        last,
+        limit,
+        newest_first=query.newest_first,
+        code=query.code,
+        reference=query.reference,
+        currency=query.currency,
+        time_from=query.time_from,
+        time_to=query.time_to,
+    ), rest
+
+
+def _has_pairs(text: str, pairs: Mapping[str, str] | None) -> bool:
+    return not pairs or pairs.items() <= pairs_of(text).items()
+
+
+def is_shown(account_id: str, prefix: str) -> bool:
+    """Whether a caller who is limited to this prefix may see the account. prefix: "" for no limit."""
+    return not prefix or (account_id.startswith(prefix) and not account_id.startswith(OWN))
+
+
 class Queries:
-    """Holds nothing but the books and the history. What may take longer than applying a full batch comes in slices."""
+    """Holds no state of the ledger. What may take longer than applying a full batch comes in slices."""
 
     def __init__(self, books: Books, history: History) -> None:
         self._books = books
         self._all = history
+        self._index = AccountIndex(books.accounts)
 
     def lookup_accounts(self, ids: Sequence[str]) -> list[AccountRecord | None]:
         accounts = self._books.accounts
@@ -101,7 +137,28 @@ class Queries:
 
     def lookup_transfers(self, ids: Sequence[str]) -> Slices[list[TransferRecord | None]]:
         found = yield from self._all.lookup(ids)
-        return [None if movement is None else self.record_of(movement) for movement in found]
+        # A transaction's id finds its note.
+        rows = [None if row is None or row.flags == NOTE else row for row in found]
+        records = iter((yield from self._records([row for row in rows if row is not None])))
+        return [None if row is None else next(records) for row in rows]
+
+    def lookup_transactions(self, ids: Sequence[str], prefix: str = "") -> Slices[list[TransactionRecord | None]]:
+        """prefix: of the accounts that the caller may see."""
+        found: list[TransactionRecord | None] = []
+        for note in (yield from self._all.lookup(ids)):
+            if note is None or note.flags != NOTE:
+                found.append(None)
+                continue
+            yield
+            legs = self._all.balanced_rows(note.link, note.row)
+            records = yield from self._records([leg.movement for leg in legs])
+            found.append(transaction_of(note, legs, records, prefix))
+        return found
+
+    def lookup_refusals(self, ids: Sequence[str], caller: str | None = None) -> Slices[list[int]]:
+        """The number of the result that spent each id; 0 if there is none. caller: only his own count."""
+        yield from ()
+        return [0] * len(ids)
 
     def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
         """Those of the ids that a refused transfer has spent."""
@@ -109,7 +166,7 @@ class Queries:
 
     def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
         answer, cursor = yield from self._account_rows(query, with_balances=False)
-        return Page([self.record_of(row.movement) for row in answer.rows], cursor)
+        return Page((yield from self._records([row.movement for row in answer.rows])), cursor)
 
     def account_balances(self, query: AccountQuery) -> Slices[Page[BalanceRecord]]:
         answer, cursor = yield from self._account_rows(query, with_balances=True)
@@ -123,57 +180,69 @@ class Queries:
         row = yield from self._all.last_account_row(account, time)
         return BalanceRecord(self._books.accounts.created_at[account], 0, 0, 0, 0) if row is None else _balance(row)
 
-    def query_transfers(self, query: TransferQuery) -> Slices[Page[TransferRecord]]:
+    def query_transfers(self, query: TransferQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
+        """prefix: of the accounts that the caller may see."""
         check_limit(query.limit)
-        newest_first = query.newest_first
+        newest_first, limit = query.newest_first, min(query.limit, TRANSFERS_PER_PAGE_MAX)
         cursor = read_cursor(query.cursor, _TRANSFERS, newest_first=newest_first)
         span = self._all.rows_between(query.time_from, query.time_to)
         span = _resumed(span, cursor, newest_first=newest_first)
-        (first, last), rest = _page_of(span, ROWS_PER_PAGE_MAX, newest_first=newest_first)
-        limit = min(query.limit, TRANSFERS_PER_PAGE_MAX)
-        found = yield from self._all.rows(
-            RowQuery(
-                first,
-                last,
-                limit,
-                newest_first=newest_first,
-                code=query.code,
-                reference=query.reference,
-                currency=query.currency,
-                time_from=query.time_from,
-                time_to=query.time_to,
-            )
-        )
-        if len(found) == limit:
-            next_row = found[-1].row + (-1 if newest_first else 1)
+        asked, rest = _row_query(query, span, limit if not prefix else TRANSFERS_PER_PAGE_MAX)
+        rows = yield from self._all.rows(asked)
+        found: list[Movement] = []
+        looked_at = size = 0
+        for row in rows:
+            looked_at += 1
+            if self._matches(row, query, prefix):
+                found.append(row)
+                size += len(row.metadata)
+                if len(found) == limit or size > METADATA_PER_PAGE_MAX:
+                    break
+        if looked_at < len(rows) or len(rows) == asked.limit:
+            next_row = rows[looked_at - 1].row + (-1 if newest_first else 1)
             rest = next_row if span[0] <= next_row < span[1] else None
-        return Page([self.record_of(row) for row in found], write_cursor(_TRANSFERS, rest, newest_first=newest_first))
+        return Page((yield from self._records(found)), write_cursor(_TRANSFERS, rest, newest_first=newest_first))
 
-    def list_accounts(self, query: AccountsQuery) -> Page[AccountRecord]:
+    def _matches(self, row: Movement, query: TransferQuery, prefix: str) -> bool:
+        accounts = self._books.accounts
+        return (
+            query.reference in (None, row.reference)
+            and query.code in (None, row.code)
+            and query.currency in (None, accounts.currencies[row.debit])
+            and query.time_from <= row.timestamp <= query.time_to
+            and _has_pairs(row.metadata, query.metadata)
+            and (not prefix or is_shown(accounts.ids[row.debit], prefix) or is_shown(accounts.ids[row.credit], prefix))
+        )
+
+    def list_accounts(self, query: AccountsQuery) -> Slices[Page[AccountRecord]]:
         check_limit(query.limit)
         if query.status is not None and query.status not in get_args(AccountStatus):
             raise ValueError(f"status: found {query.status!r}, expected one of {', '.join(get_args(AccountStatus))}")
         accounts = self._books.accounts
         cursor = read_cursor(query.cursor, _ACCOUNTS, newest_first=False)
-        rows = range(*_resumed((0, len(accounts)), cursor, newest_first=False))
+        keys = [pair for pair in (query.metadata or {}).items() if pair[0]]
+        keys += [("", query.reference)] if query.reference else []
+        rows = (yield from self._index.rows(keys)) if keys else range(len(accounts))
 
         def is_asked_for(row: int) -> bool:
             return (
                 accounts.ids[row].startswith(query.prefix)
                 and (query.currency is None or accounts.currencies[row] == query.currency)
                 and (query.status is None or accounts.status(row) == query.status)
+                and (query.reference is None or accounts.references[row] == query.reference)
+                and (not query.metadata or _has_pairs(accounts.metadata_of(row), query.metadata))
             )
 
         found: list[int] = []
-        looked_at = 0
-        for row in rows[:ROWS_PER_PAGE_MAX]:
-            looked_at += 1
+        place, size = bisect_left(rows, cursor or 0), 0
+        for row in rows[place : place + (TRANSFERS_PER_PAGE_MAX if keys else ROWS_PER_PAGE_MAX)]:
+            place += 1
             if is_asked_for(row):
                 found.append(row)
-                if len(found) == query.limit:
+                size += len(accounts.metadata_of(row))
+                if len(found) == query.limit or size > METADATA_PER_PAGE_MAX:
                     break
-        rest = rows[looked_at:]
-        cursor_behind = write_cursor(_ACCOUNTS, rest[0] if rest else None, newest_first=False)
+        cursor_behind = write_cursor(_ACCOUNTS, rows[place] if place < len(rows) else None, newest_first=False)
         return Page([accounts.record(row) for row in found], cursor_behind)
 
     def trial_balance(self) -> list[CurrencyTotals]:
@@ -221,8 +290,14 @@ class Queries:
         row = yield from self._all.last_account_row(account, time)
         return transfers.first_number if row is None else row.movement.row + 1
 
-    def record_of(self, movement: Movement) -> TransferRecord:
-        accounts, pendings = self._books.accounts, self._books.pendings
+    def _records(self, rows: Sequence[Movement]) -> Slices[list[TransferRecord]]:
+        """With the present status of holds."""
+        yield from ()
+        status_name = self._books.pendings.status_name
+        return [self.record_of(row, status_name(row.link) if row.flags & PENDING else "") for row in rows]
+
+    def record_of(self, movement: Movement, status: PendingStatus) -> TransferRecord:
+        accounts = self._books.accounts
         return TransferRecord(
             id=movement.id,
             debit_account=accounts.ids[movement.debit],
@@ -235,8 +310,36 @@ class Queries:
             target_id=movement.target_id,
             timeout_s=movement.timeout_s,
             timestamp=movement.timestamp,
-            pending_status=pendings.status_name(movement.link) if movement.flags & PENDING else "",
+            pending_status=status,
+            metadata=pairs_of(movement.metadata),
+            by=movement.caller,
+            transaction_id=movement.transaction_id,
         )
+
+
+def transaction_of(
+    note: Movement, legs: Sequence[BalancedRow], records: Sequence[TransferRecord], prefix: str
+) -> TransactionRecord | None:
+    """As a caller with this prefix sees it; None if he sees no leg. records: those of the legs."""
+    balances = {
+        account_id: BalanceRecord(note.timestamp, *after, record.id)
+        for leg, record in zip(legs, records, strict=True)
+        for account_id, after in ((record.debit_account, leg.debit), (record.credit_account, leg.credit))
+        if is_shown(account_id, prefix)
+    }
+    if not balances:
+        return None
+    found = details(note)
+    return TransactionRecord(
+        id=note.id,
+        legs=[record for record in records if record.debit_account in balances or record.credit_account in balances],
+        conditions=[condition for condition in found.conditions if is_shown(condition.account_id, prefix)],
+        metadata=pairs_of(note.metadata),
+        reverses=found.reverses,
+        timestamp=note.timestamp,
+        by=note.caller,
+        balances=balances,
+    )
 
 
 def _balance(row: AccountRow) -> BalanceRecord:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from raftpay.ledger.books import Books
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, Balances, RowQuery
-from raftpay.ledger.transfers import EXPIRY, Block
+from raftpay.ledger.transfers import EXPIRY, NOTE, Block
 
 _NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
 
@@ -43,6 +43,9 @@ class RecentHistory:
         known: dict[int, Balances] = {}
         for block, offset in self._books.transfers.places(reversed(range(first, last))):
             row, (pending, posted) = block.movement(offset), block.change(offset)
+            if row.flags == NOTE:
+                found.append(BalancedRow(row, _NOT_ASKED_FOR, _NOT_ASKED_FOR))
+                continue
             debit = known.get(row.debit) or self._balances_after(row.debit, row.row)
             credit = known.get(row.credit) or self._balances_after(row.credit, row.row)
             known[row.debit] = debit[0] - pending, debit[1] - posted, debit[2], debit[3]

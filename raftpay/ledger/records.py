@@ -8,7 +8,7 @@ from typing import Final, Generic, Literal, TypeVar
 
 from msgspec import Struct
 
-from raftpay.ledger.types import TIME_MAX, AccountFlag
+from raftpay.ledger.types import TIME_MAX, AccountFlag, Condition
 
 QUERY_LIMIT_MAX: Final = 8190
 
@@ -34,6 +34,7 @@ class AccountRecord(Struct, frozen=True):
     """The current state of an account. Amounts are in minor units, created_at in nanoseconds since the epoch.
 
     overdraft_limit: the current one, which an operator may have changed since the account was opened.
+    by: who opened it, as in TransferRecord.
     """
 
     id: str
@@ -48,6 +49,11 @@ class AccountRecord(Struct, frozen=True):
     debits_posted: int
     credits_pending: int
     credits_posted: int
+    metadata: dict[str, str] = {}
+    by: str = ""
+
+    def __hash__(self) -> int:
+        return hash((self.id, self.debits_posted, self.credits_posted))
 
     @property
     def balance(self) -> int:
@@ -75,6 +81,8 @@ class TransferRecord(Struct, frozen=True):
 
     amount: what it moved; for a balancing transfer, what the limit allowed; for a void, what it released.
     pending_status: the current state of a PENDING transfer; empty for every other kind.
+    by: the name in its maker's token or certificate; "(local)" without TLS; "" if an older release made it.
+    transaction_id: of the transaction that it is a leg of, or "".
     """
 
     id: str
@@ -89,6 +97,12 @@ class TransferRecord(Struct, frozen=True):
     timeout_s: int
     timestamp: int
     pending_status: PendingStatus
+    metadata: dict[str, str] = {}
+    by: str = ""
+    transaction_id: str = ""
+
+    def __hash__(self) -> int:
+        return hash(self.id)
 
 
 class BalanceRecord(Struct, frozen=True):
@@ -109,6 +123,22 @@ class BalanceRecord(Struct, frozen=True):
     def balance(self) -> int:
         """Posted credits less posted debits."""
         return self.credits_posted - self.debits_posted
+
+
+class TransactionRecord(Struct, frozen=True):
+    """A transaction in the ledger. A token for some accounts sees only the legs, conditions and balances of those.
+
+    balances: of the accounts of its legs right after it, by id. reverses: the transaction that it undid, or "".
+    """
+
+    id: str
+    legs: list[TransferRecord]
+    conditions: list[Condition]
+    metadata: dict[str, str]
+    reverses: str
+    timestamp: int
+    by: str
+    balances: dict[str, BalanceRecord]
 
 
 class CurrencyTotals(Struct, frozen=True):
@@ -157,12 +187,14 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     cursor: pass it as `after` to continue with the next event.
     kind: one of the following. Skip those that you do not know: later releases may add some.
         `account.opened`: `account` as it was opened.
-        `account.frozen`, `account.unfrozen`, `account.limit_set`: `account_id`, and the new `overdraft_limit`.
+        `account.frozen`, `account.unfrozen`: `account_id` and its `currency`.
+        `account.limit_set`, `account.metadata_set`: also the new `overdraft_limit`, or all of its new `metadata`.
         `transfer.made`, `transfer.reversed`, `hold.placed`, `hold.posted`, `hold.voided`: the new `transfer`.
         `hold.expired`: `transfer` is the hold.
-        `admin.acted`: `act` says what was done to access, members or epochs.
+        `transaction.made`: the `transaction`. It moves nothing itself: its legs are the events just before it.
+        `admin.acted`: `act` is the sentence that `raftpay audit` shows.
     time: nanoseconds since the epoch. Imported events have their own times, so order events by `sequence`.
-    by: the name in the caller's token or certificate; "" without TLS, for expiries, and where it was not recorded.
+    by: who did it, as in TransferRecord; "" for an expiry.
     balances: by account id, right after the event, for each account that it opened or moved.
     is_linked: the next event belongs to the same chain or transaction.
     """
@@ -177,7 +209,10 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     is_linked: bool = False
     account_id: str = ""
     account: AccountRecord | None = None
+    currency: str = ""
     overdraft_limit: int | None = None
+    metadata: dict[str, str] | None = None
+    transaction: TransactionRecord | None = None
     act: str = ""
 
 
@@ -210,8 +245,13 @@ class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):
     cursor: str = ""
 
 
-class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True):
-    """Asks for the transfers that match every given field; None matches everything."""
+# Defaults are left out, because older nodes refuse a field that they do not know.
+class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Asks for the transfers that match every given field; None matches everything.
+
+    metadata: pairs that they must all have. A search by reference or metadata uses an index: that of the reference, or
+        else of the first pair, so put the rarest pair first.
+    """
 
     reference: str | None = None
     code: int | None = None
@@ -221,11 +261,12 @@ class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True):
     limit: int = 100
     newest_first: bool = False
     cursor: str = ""
+    metadata: dict[str, str] | None = None
 
 
-class AccountsQuery(Struct, frozen=True, forbid_unknown_fields=True):
+class AccountsQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """Asks for the accounts whose id starts with prefix and that match every other given field, in order of
-    creation.
+    creation. reference, metadata: as in TransferQuery.
     """
 
     prefix: str = ""
@@ -233,3 +274,5 @@ class AccountsQuery(Struct, frozen=True, forbid_unknown_fields=True):
     status: AccountStatus | None = None
     limit: int = 100
     cursor: str = ""
+    reference: str | None = None
+    metadata: dict[str, str] | None = None

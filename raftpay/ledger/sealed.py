@@ -74,7 +74,7 @@ class AccountRow(Struct, frozen=True, gc=False):
 
 
 class BalancedRow(Struct, frozen=True, gc=False):
-    """A row, and the balances of its debit and its credit account right after it."""
+    """A row, and the balances of its debit and its credit account right after it. Those of a note mean nothing."""
 
     movement: Movement
     debit: Balances

@@ -27,6 +27,7 @@ from raftpay.ledger import (
     Page,
     Receipt,
     Transaction,
+    TransactionRecord,
     Transfer,
     TransferQuery,
     TransferRecord,
@@ -445,6 +446,12 @@ class Operations:
     )
     lookup_transfers = Operation(
         Lookup, list[TransferRecord | None], Role.READER, "The transfer of each id, in order; null if there is none."
+    )
+    lookup_transactions = Operation(
+        Lookup, list[TransactionRecord | None], Role.READER, "The transaction of each id; null if there is none."
+    )
+    lookup_refusals = Operation(
+        Lookup, list[ResultNumber], Role.READER, "The result that spent each id (`id_already_failed`); 0 if unknown."
     )
     account_transfers = Operation(
         OfAccount, Page[TransferRecord], Role.READER, "A page of the transfers of one account."

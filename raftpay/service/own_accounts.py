@@ -80,7 +80,11 @@ _USED: Final[dict[Operation[Any, Any], Callable[[Any], Iterable[str]]]] = {  # A
     Operations.operate: lambda request: [request.account_id],
     Operations.lookup_accounts: lambda request: request.ids,
     Operations.lookup_transfers: lambda _: (),  # see only_theirs
-    Operations.changes: lambda _: (),  # ledger/changes.py leaves out the rest
+    # The answers to these leave out the rest.
+    Operations.changes: lambda _: (),
+    Operations.lookup_transactions: lambda _: (),
+    Operations.lookup_refusals: lambda _: (),
+    Operations.query_transfers: lambda _: (),
     Operations.account_transfers: lambda request: [request.query.account_id],
     Operations.account_balances: lambda request: [request.query.account_id],
     Operations.balance_at: lambda request: [request.account_id],
@@ -106,6 +110,8 @@ def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -
     """Why a caller limited to that prefix may not do this; "" if it may."""
     if operation.role is Role.MONITOR:
         return ""
+    if operation is Operations.query_transfers and not (request.query.reference or request.query.metadata):
+        return "query_transfers concerns all accounts, unless it searches by reference or metadata"
     if operation not in _USED:
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):

@@ -12,11 +12,11 @@ from typing import Any, Final
 from raftpay.config import ClusterConfig
 from raftpay.errors import ClosedBooksError, NotCommitted, NotLeaderError, ProtocolError, Rejected
 from raftpay.indicators import Samples
-from raftpay.ledger import ChangePage, Ledger
-from raftpay.operations import ChangesAfter, DigestAt, Lookup, Operation, Operations, Question, Read, Request, Token
+from raftpay.ledger import ChangePage
+from raftpay.operations import DigestAt, Lookup, Operation, Operations, Question, Read, Request, Token
 from raftpay.replica.replica import Replica
 from raftpay.service.acts import Acts
-from raftpay.service.answers import ANSWERS, Answer
+from raftpay.service.answers import ANSWERS, Answer, Setting
 from raftpay.service.callers import STRANGER, TAKEN_BACK, bearer, current
 from raftpay.service.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, Refusals
 from raftpay.service.cursors import read_cursor, with_lineage
@@ -27,7 +27,7 @@ from raftpay.service.overview import Overview
 from raftpay.service.own_accounts import complaint_about, only_theirs, refusal
 from raftpay.service.protection import Protection
 from raftpay.service.reads import LinearizableReads
-from raftpay.service.tails import Tails, changes_after, timeline_of
+from raftpay.service.tails import Tails, timeline_of
 
 # Only the leader takes these.
 _LEADERS: Final = {
@@ -50,7 +50,7 @@ class Service:
         self._refusals = Refusals(name, self.overview.client_address, lambda: raft.waits_for)
         self.group_commit = GroupCommit(config, replica, self._refusals, protection.fence)
         self.reads = LinearizableReads(raft, self._refusals, config.limits)
-        self.tails = Tails(replica, config.limits, self._changes)
+        self.tails = Tails(replica, config.limits, partial(self._question, ANSWERS[Operations.changes]))
         self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals, protection=protection)
         self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])
         writes = LimitedWrites(config, replica, self.group_commit, self.reads)
@@ -159,8 +159,10 @@ class Service:
             call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
             return
         lineage = self._machine.epoch.lineage
+        timeline = timeline_of(self._machine.epoch, self._raft.founding_id)
+        setting = Setting(self._raft.applied_index, timeline, caller.name, caller.accounts)
         try:
-            reply = answer(self._ledger, self._raft.applied_index, read_cursor(asked, lineage))
+            reply = answer(self._ledger, setting, read_cursor(asked, lineage))
             if isinstance(reply, Generator):
                 reply = yield from reply
         except Rejected as error:
@@ -176,13 +178,6 @@ class Service:
             # A chain cannot be split, and refusing its page would end the stream for good.
             size_bytes_max = None if isinstance(reply, ChangePage) else self._config.limits.message_bytes_max
             call.answer(with_lineage(reply, lineage), size_bytes_max=size_bytes_max)
-
-    def _changes(self, call: Call, asked: ChangesAfter) -> None:
-        def answer(ledger: Ledger, _: int, asked: ChangesAfter) -> object:
-            timeline = timeline_of(self._machine.epoch, self._raft.founding_id)
-            return changes_after(ledger, asked, timeline, current(call.caller, ledger.access).accounts)
-
-        self._question(answer, call, asked)
 
     def _state_digest(self, call: Call, asked: DigestAt) -> None:
         applied = self._raft.applied_index

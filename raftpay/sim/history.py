@@ -30,10 +30,10 @@ from raftpay.ledger import Ledger
 from raftpay.ledger.slices import at_once
 from raftpay.ledger.types import Act, Command, CreateAccounts, CreateTransfers, Request
 from raftpay.ledger.window import WindowSizes
-from raftpay.operations import Operation, Read
+from raftpay.operations import Operation, Operations, Read
 from raftpay.raft.entries import REGULAR
 from raftpay.replica.epochs import Epoch, advance
-from raftpay.service.answers import ANSWERS
+from raftpay.service.answers import ANSWERS, Setting
 from raftpay.service.calls import UNKNOWN as UNKNOWN_CODE
 from raftpay.service.calls import Call
 from raftpay.service.cursors import read_cursor, with_lineage
@@ -257,9 +257,18 @@ def watched(history: History, begin: Begin, state: Callable[[], tuple[int, int]]
 _decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
 
 
+def timeline_in(cursor: str) -> str:
+    return cursor[: cursor.index("-") + 1]
+
+
 def _ask_again(ledger: Ledger, question: Question, lineage: int) -> bytes:
     """The encoded answer of this ledger, with cursors of that lineage."""
-    answer = ANSWERS[question.operation](ledger, question.index, read_cursor(question.request, lineage))
+    setting = Setting(question.index)
+    if question.operation is Operations.changes:
+        # readers.py checks when that may change.
+        page = Operations.changes.reply_decoder.decode(_decode_response(question.response).result)
+        setting = Setting(question.index, timeline_in(page.cursor))
+    answer = ANSWERS[question.operation](ledger, setting, read_cursor(question.request, lineage))
     return msgspec.msgpack.encode(with_lineage(at_once(answer) if isinstance(answer, Generator) else answer, lineage))
 
 

@@ -88,7 +88,7 @@ def test_a_search_goes_on_after_an_empty_page() -> None:
         peer.node.script += [answer_with(Page([], "more")), answer_with(Page([record]))]
 
         assert list(client.iter_transfers(TransferQuery(), read="local")) == [record]
-        assert [(one.params[0]["cursor"], one.params[1]) for one in peer.node.arrivals] == [
+        assert [(one.params[0].get("cursor", ""), one.params[1]) for one in peer.node.arrivals] == [
             ("", "local"),
             ("more", "local"),
         ]

@@ -89,13 +89,13 @@ FULL_QUERY = {
         (
             lambda c: c.query_transfers(TransferQuery(reference="r")),
             "query_transfers",
-            [msgspec.structs.asdict(TransferQuery(reference="r")), "linearizable"],
+            [{"reference": "r"}, "linearizable"],
             Page([TRANSFER]),
         ),
         (
             lambda c: c.list_accounts(AccountsQuery("users:")),
             "list_accounts",
-            [msgspec.structs.asdict(AccountsQuery("users:")), "linearizable"],
+            [{"prefix": "users:"}, "linearizable"],
             Page([ACCOUNT]),
         ),
         (lambda c: c.trial_balance(), "trial_balance", ["linearizable"], TrialBalance(8, [TOTALS])),

@@ -22,6 +22,8 @@ READING = WATCHING | {
     "list_accounts",
     "trial_balance",
     "changes",
+    "lookup_transactions",
+    "lookup_refusals",
 }
 MAY = {
     Role.MONITOR: WATCHING,

@@ -24,6 +24,7 @@ from raftpay.ledger import (
     Transfer,
     TransferRecord,
 )
+from raftpay.ledger.slices import at_once
 from raftpay.operations import EpochInfo
 from raftpay.payments.register import FILES
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, array_length, encode_error, encode_response
@@ -151,6 +152,10 @@ class ScriptedNode:
                     assert isinstance(message, RpcRequest)
                     if message.method == "greet":
                         writer.write(encode_response(message.message_id, EpochInfo()))
+                        continue
+                    if message.method == "lookup_refusals":
+                        reasons = at_once(self.ledger.queries.lookup_refusals(_LOOKUP.decode(message.params)[0]))
+                        writer.write(encode_response(message.message_id, reasons))
                         continue
                     if message.method == "status":
                         writer.write(encode_error(message.message_id, "method_not_found", "no part of the script"))

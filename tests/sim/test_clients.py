@@ -67,6 +67,6 @@ def test_payers_ask_every_question_about_the_books() -> None:
         asyncio.run(questions.draw()(Recorder()))
 
     # Admins ask for the access list (acts.py).
-    assert asked | {"list_access", "changes"} == {
+    assert asked | {"list_access", "changes", "lookup_transactions", "lookup_refusals"} == {
         name for name, operation in OPERATIONS.items() if operation.is_about_books
     }
