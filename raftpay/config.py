@@ -202,12 +202,14 @@ class ClusterConfig:
     """A whole file, checked.
 
     nodes: by name, in the order of the file. leader_zone: where the leader should be; "" if anywhere.
+    step_aside: a sick leader hands over by itself.
     """
 
     path: Path
     cluster_id: str
     nodes: Mapping[str, NodeConfig]
     leader_zone: str = ""
+    step_aside: bool = True
     tls: TlsConfig | None = None
     backup: BackupConfig | None = None
     standby: StandbyConfig | None = None
@@ -275,13 +277,14 @@ def parse(text: str, path: Path) -> ClusterConfig:
     reader = _Reader(path)
     reader.check_keys("", document, _SECTIONS)
     cluster = reader.table("cluster", document)
-    reader.check_keys("cluster", cluster, ("id", "leader_zone"))
+    reader.check_keys("cluster", cluster, ("id", "leader_zone", "step_aside"))
     tls = _tls(reader, document) if "tls" in document else None
     config = ClusterConfig(
         path=path,
         cluster_id=reader.text("cluster", "id", cluster, form=_NAME, expected=_NAME_FORM),
         nodes=_nodes(reader, reader.table("nodes", document), has_tls=tls is not None),
         leader_zone=_zone(reader, "cluster", "leader_zone", cluster),
+        step_aside=_flag(reader, "cluster", "step_aside", {"step_aside": True} | cluster),
         tls=tls,
         backup=_backup(reader, document) if "backup" in document else None,
         standby=_standby(reader, document) if "standby" in document else None,

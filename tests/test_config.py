@@ -130,7 +130,12 @@ def test_the_example_shows_every_key_with_its_default_and_why(section: str) -> N
 
 
 def test_the_example_has_a_section_for_every_part_of_the_configuration() -> None:
-    parts = {field.name for field in dataclasses.fields(ClusterConfig)} - {"path", "cluster_id", "leader_zone"}
+    parts = {field.name for field in dataclasses.fields(ClusterConfig)} - {
+        "path",
+        "cluster_id",
+        "leader_zone",
+        "step_aside",
+    }
 
     assert set(tomllib.loads(with_tls(EXAMPLE.read_text()))) == parts | {"cluster"}
 
@@ -197,7 +202,7 @@ BAD_FILES = {
     ),
     "unknown_key_of_the_cluster": (
         replaced("[cluster]", '[cluster]\nname = "x"'),
-        "[cluster] name: unknown key; known are id, leader_zone",
+        "[cluster] name: unknown key; known are id, leader_zone, step_aside",
     ),
     "leader_zone_without_a_node": (
         replaced("[cluster]", '[cluster]\nleader_zone = "rome"'),

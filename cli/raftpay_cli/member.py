@@ -19,7 +19,7 @@ from raftpay_cli.settings import Settings
 
 @click.group(cls=Group)
 def member() -> None:
-    """List the members of the cluster, add one, or remove one, while it serves."""
+    """List the members of the cluster, add or remove one, or choose the leader, while it serves."""
 
 
 @member.command("list")
@@ -66,6 +66,23 @@ def remove(settings: Settings, name: str) -> int:
         settings.settle(f"{name} is no longer a member.")
     _show(settings)
     say(f"{name} is no longer a member: stop it, and remove its section from the cluster files.")
+    return ExitCode.OK
+
+
+@member.command()
+@click.argument("name")
+@pass_settings
+def lead(settings: Settings, name: str) -> int:
+    """Make the node NAME the leader, for example before work on the present leader's machine.
+
+    Payments wait for a moment, and none is lost. Leadership moves on by itself if NAME is sick, or outside the
+    cluster's `leader_zone`.
+    """
+    with open_client(settings) as client:
+        term = client.hand_over(name)
+        settings.settle(f"{name} leads.")
+    _show(settings)
+    say(f"{name} leads, in term {term}.")
     return ExitCode.OK
 
 

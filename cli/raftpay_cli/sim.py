@@ -173,6 +173,7 @@ def _counted(counts: Counts) -> list[tuple[str, str]]:
     """The counts of one run or of many."""
     return [
         ("elections", f"{counts.elections:,}"),
+        ("handovers", f"{counts.asides:,} by sick leaders"),
         ("starts", f"{counts.starts:,} of nodes, {counts.restarts:,} of them restarts"),
         ("refusals", f"{counts.refusals:,} starts refused because of a damaged disk"),
         ("snapshots", f"{counts.snapshots_made:,} taken, {counts.snapshots_installed:,} installed from a leader"),

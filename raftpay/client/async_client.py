@@ -410,6 +410,10 @@ class AsyncClient:
         """Remove a node, alive or dead; a leader hands over first. Returns and raises the same as add_member."""
         return (await self._ask(Operations.remove_member, OldMember(name), deadline_s=deadline_s)).index
 
+    async def hand_over(self, name: str, *, deadline_s: float | None = None) -> int:
+        """Make that voter the leader and return its term. Safe to repeat. Raises Rejected if it cannot take over."""
+        return await self._ask(Operations.hand_over, OldMember(name), deadline_s=deadline_s)
+
     async def opening(self, *, deadline_s: float | None = None) -> Opening:
         """Return what `open_books` will do."""
         return await self._ask(Operations.opening, Request(), deadline_s=deadline_s)

@@ -32,6 +32,7 @@ _CHANGED: Final = {
     "update_account": "the account",
     "add_member": "the members",
     "remove_member": "the members",
+    "hand_over": "the status",
 }
 GO_ON: Final = "Find out which payments are missing, then continue with a new client"
 # Another process may have sent the same ids: a client speaks only of its own attempts.

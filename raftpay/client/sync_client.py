@@ -209,6 +209,7 @@ class Client:
     members = _blocking(AsyncClient.members)
     add_member = _blocking(AsyncClient.add_member)
     remove_member = _blocking(AsyncClient.remove_member)
+    hand_over = _blocking(AsyncClient.hand_over)
     opening = _blocking(AsyncClient.opening)
     open_books = _blocking(AsyncClient.open_books)
     take_over = _blocking(AsyncClient.take_over)

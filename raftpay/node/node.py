@@ -228,6 +228,7 @@ def _raft_options(config: ClusterConfig, name: str) -> RaftOptions:
         peers={node.name: node.peer for node in config.nodes.values()},
         clients={node.name: node.client for node in config.nodes.values()},
         preferred_leaders=config.preferred_leaders,
+        steps_aside=config.step_aside,
         command_version=COMMAND_VERSION,
         founders=tuple(node.name for node in config.nodes.values() if not node.joins),
         election_timeout_min_s=raft.election_timeout_min_s,

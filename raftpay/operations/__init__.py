@@ -507,6 +507,7 @@ class Operations:
         NewMember, MembersChanged, Role.ADMIN, "Adds a node, which votes once it has caught up.", kind=Kind.ACT
     )
     remove_member = Operation(OldMember, MembersChanged, Role.ADMIN, "Removes a node, alive or dead.", kind=Kind.ACT)
+    hand_over = Operation(OldMember, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", kind=Kind.ACT)
     log_in = Operation(
         Token,
         str,

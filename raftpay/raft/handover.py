@@ -1,17 +1,21 @@
-"""Hands leadership to another node (Raft thesis 3.10): on request, because this node cannot serve, its clock is wrong
-or its books are in doubt, or because other nodes are preferred as leaders. Owned by raft/node.py.
+"""Hands leadership to another node (Raft thesis 3.10): on request, because this node cannot serve, is sick, its clock
+is wrong or its books are in doubt, or because other nodes are preferred as leaders. Owned by raft/node.py.
 """
 
 import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from math import inf
 from typing import Final
 
-from raftpay.errors import LeadershipLostError
+from raftpay.errors import LeadershipLostError, MembershipError, NotLeaderError
 from raftpay.raft.determinism import now
 from raftpay.raft.engine import LEADER, Engine
+from raftpay.raft.fitness import BULK_BYTES_S, SLOW_LINKS, Fitness, Survey
+from raftpay.raft.members import voters
 from raftpay.raft.state_machine import RETRY_S
+from raftpay.raft.vitals import Monitor
 
 logger = logging.getLogger("raftpay.raft")
 
@@ -35,10 +39,24 @@ Until = Callable[[Callable[[], bool]], Awaitable[None]]
 
 
 class Handover:
-    """until: waits for a condition. successors: the connected voters that lack at most so many entries."""
+    """until: waits for a condition. successors: the connected voters that lack at most so many entries.
 
-    def __init__(self, engine: Engine, until: Until, successors: Callable[[int], Sequence[str]]) -> None:
+    on_aside: called when this node asks another to take over because it is sick.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        until: Until,
+        successors: Callable[[int], Sequence[str]],
+        vitals: Monitor,
+        fitness: Fitness,
+    ) -> None:
         self._engine, self._until, self._successors = engine, until, successors
+        self._vitals, self._fitness = vitals, fitness
+        self.on_aside: Callable[[], None] = lambda: None
+        # The members that should not lead, as of the last second of this term.
+        self._unfit: list[str] = []
         # Since when all has been well; in the future after a handover to a preferred node.
         self._calm_s = now()
         self._moving: asyncio.Task[None] | None = None
@@ -59,26 +77,52 @@ class Handover:
         if self._moving is not None:
             self._moving.cancel()
 
-    async def to_another(self, timeout_s: float, *, is_for_preferred: bool = False) -> bool:
-        """Hand over to a follower that has everything. Returns whether another node leads now.
-
-        is_for_preferred: only to a preferred one; otherwise those are just the first choice.
+    async def to_another(self, timeout_s: float) -> bool:
+        """Hand over to a follower that has everything, at best a healthy and preferred one. Returns whether another
+        node leads now.
         """
+        others, preferred = self._engine.membership.other_voters, self._engine.options.preferred_leaders
+        ranked = sorted(others, key=lambda name: (name in self._unfit, name not in preferred))
+        return await self.to_one_of(ranked, timeout_s)
+
+    def check_successor(self, name: str) -> None:
+        """Raises NotLeaderError or MembershipError unless this node can hand over to that one, or is it."""
         engine = self._engine
+        if not engine.is_ready or self.is_pending:
+            raise NotLeaderError(engine.leader)
+        members = engine.membership.members
+        if name not in members:
+            raise MembershipError(f"{name} is not a member; the members are {', '.join(members)}")
+        if not members[name].is_voter:
+            raise MembershipError(f"{name} is a learner: it can lead once it has caught up and votes")
+        if name != engine.options.name and name not in engine.stock.reached:
+            raise MembershipError(f"{name} is not connected to the leader: start it, or check its network")
+
+    async def to_one_of(
+        self, names: Sequence[str], timeout_s: float, may_go: Callable[[], Awaitable[bool]] | None = None
+    ) -> bool:
+        """Hand over to the first of these that has everything. Returns whether another node leads now.
+
+        may_go: has the last word, when nothing is in flight any more.
+        """
+        engine, term = self._engine, self._engine.term
         if engine.role != LEADER:
             return False
 
         def ready() -> Sequence[str]:
-            preferred = [name for name in self._successors(0) if name in engine.options.preferred_leaders]
-            return preferred if is_for_preferred else preferred or self._successors(0)
+            level = self._successors(0)
+            return [name for name in names if name in level]
 
         # With new entries this node's log would stay ahead of the successor's, and nobody would vote for that one.
         self._pending_until_s = now() + timeout_s
         try:
             async with asyncio.timeout(timeout_s):
                 # Without a majority nobody can be elected: a whole cluster being stopped must not wait for itself.
-                await self._until(lambda: bool(ready()) or not engine.stock.hasQuorum)
-                for successor in ready()[:1]:
+                await self._until(lambda: bool(ready()) or not engine.stock.hasQuorum or engine.term != term)
+                successors = ready()[:1] if engine.term == term else []
+                if may_go is not None and not (successors and await may_go()):
+                    return False
+                for successor in successors:
                     engine.hand_over(successor)
                 await self._until(lambda: self._is_done() or not engine.stock.hasQuorum)
         except TimeoutError:
@@ -103,6 +147,8 @@ class Handover:
             self._is_leading = True
             self._clock_right_s = self._no_doubt_s = now()
             self._calm_s = max(self._calm_s, self._clock_right_s)
+            self._fitness.begin_term(self._clock_right_s)
+            self._unfit, self._engine.pace.distance_us = [], 0
         self.look_at_clock()
         self.look_at_books()
         self.look_at_preference()
@@ -133,6 +179,57 @@ class Handover:
             level = [name for name in connected if engine.match_index(name) == engine.last_index]
             self._ask("this node's ledger may have diverged", level, _DOUBT_EVERY_S)
 
+    def look_at_health(self) -> None:
+        """Step aside if this leader is clearly worse than a healthy node. Called once a second."""
+        engine, name, own = self._engine, self._engine.options.name, self._vitals.own
+        if not self._is_leading or not engine.is_ready:
+            return
+        survey = Survey(self._vitals.peers | {name: own}, voters(engine.membership.members))
+        sick = [other for other, vitals in survey.vitals.items() if vitals.is_resting or survey.sickness(other)]
+        self._unfit = sick + self._vitals.silent
+        is_quiet = own.sent_bytes_s < BULK_BYTES_S
+        if (round_trip_s := survey.round_trip_s(name)) < inf:
+            engine.pace.pinged(round_trip_s, is_quiet=is_quiet)
+        better = self._fitness.successors(survey, now())
+        if not better or not engine.options.steps_aside or self.is_pending:
+            return
+        near = self._successors(_LACKING_MAX + engine.last_index - engine.commit_index)
+        able = [other for other in better if other in near and not engine.notes.clocks.is_off(other)]
+        able.sort(key=lambda other: (other in self._unfit, other not in engine.options.preferred_leaders))
+        sickness = survey.sickness(name)
+        if able:
+            doubted_s = round_trip_s if sickness == SLOW_LINKS and not is_quiet else 0.0
+            self._moving = asyncio.create_task(self._step_aside(able, sickness, doubted_s))
+
+    async def _step_aside(self, successors: Sequence[str], sickness: str, doubted_s: float) -> None:
+        """doubted_s: the round trip, if this node's own traffic may be the reason for it; else 0."""
+        engine = self._engine
+
+        async def may_go() -> bool:
+            if doubted_s and await self._quiet_round_trip_s() < doubted_s / 2:
+                return False
+            logger.warning("this leader steps aside: %s", sickness)
+            self._fitness.stepped_aside(now())
+            self.on_aside()
+            return True
+
+        with contextlib.suppress(LeadershipLostError):  # this node has stopped
+            # Writes pause during each attempt: one that fails must not be repeated every second.
+            self._fitness.begin_attempt()
+            is_done = await self.to_one_of(successors, 2 * engine.pace.election_timeout_max_s, may_go)
+            if doubted_s and not is_done:
+                self._fitness.was_busy(now())
+
+    async def _quiet_round_trip_s(self) -> float:
+        """How long a majority takes to answer once the links are empty; 0 if this node no longer leads."""
+        engine, errors = self._engine, list[Exception | None]()
+        connected = engine.replication.connected()
+        await self._until(lambda: all(engine.match_index(peer) == engine.last_index for peer in connected))
+        begun_s = now()
+        engine.request_read(errors.append)
+        await self._until(lambda: bool(errors))
+        return 0.0 if errors[0] else now() - begun_s
+
     def look_at_preference(self) -> None:
         """Hand over to a preferred node after a calm time: every voter is there and well, and so is the cluster."""
         engine, preferred = self._engine, self._engine.options.preferred_leaders
@@ -140,15 +237,16 @@ class Handover:
             return
         well = [name for name in self._successors(_LACKING_MAX) if not engine.notes.clocks.is_off(name)]
         is_calm = engine.may_answer and not self.is_pending and len(well) == len(engine.membership.other_voters)
-        if not is_calm or not set(well) & set(preferred):
+        fit = [name for name in well if name in preferred and name not in self._unfit]
+        if not is_calm or not fit:
             self._calm_s = max(self._calm_s, now())
         elif now() - self._calm_s >= _CALM_MIN_S:
             self._calm_s = now() + _PREFERRED_EVERY_S
-            self._moving = asyncio.create_task(self._to_preferred())
+            self._moving = asyncio.create_task(self._to_preferred(fit))
 
-    async def _to_preferred(self) -> None:
+    async def _to_preferred(self, preferred: Sequence[str]) -> None:
         with contextlib.suppress(LeadershipLostError):  # this node has stopped
-            is_done = await self.to_another(self._engine.pace.election_timeout_min_s, is_for_preferred=True)
+            is_done = await self.to_one_of(preferred, self._engine.pace.election_timeout_min_s)
             logger.info("a preferred node was asked to lead leader=%s done=%s", self._engine.leader, is_done)
 
     def _ask(self, why: str, successors: Sequence[str], every_s: float) -> bool:

@@ -184,8 +184,9 @@ class Vitals(Struct, frozen=True, array_like=True):
     """How well a node ran in the last second (vitals.py).
 
     late_s: the mean delay of its timer. stalled: the share of the time for which its loop was late although the process
-    used no processor. busy: the share of a processor that it used. fsync_s: the median, 0 if
-    unknown. links: to the peers that answer.
+    used no processor. busy: the share of a processor that it used. fsync_s: the recent median, 0 if
+    unknown. links: to the peers that answer. aside_s: how long ago it last stepped aside as a sick leader.
+    is_resting: it should not lead again yet (fitness.py).
     """
 
     late_s: Measure = 0.0
@@ -194,6 +195,8 @@ class Vitals(Struct, frozen=True, array_like=True):
     fsync_s: Measure = 0.0
     sent_bytes_s: Count = 0
     links: dict[str, Link] = {}
+    aside_s: Measure | None = None
+    is_resting: bool = False
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=20):

@@ -23,6 +23,7 @@ from raftpay.raft.determinism import now
 from raftpay.raft.driver import Driver, SyncsOf
 from raftpay.raft.engine import Engine
 from raftpay.raft.files import FILE_MESSAGES, Files
+from raftpay.raft.fitness import Fitness
 from raftpay.raft.handover import Handover
 from raftpay.raft.log import RaftLog
 from raftpay.raft.members import Members
@@ -129,19 +130,24 @@ class RaftNode:
             clock_ns=self._parts.clock_ns,
         )
         self.pace = self._engine.pace
+        fitness = Fitness(options.name, options.step_aside_s)
         self.vitals = Monitor(
             options.heartbeat_s / 4,
             cpu_s=self._parts.cpu_s,
             sent_bytes=lambda: self._transport.sent_bytes,
             pinged=self._pinged,
             send=self._transport.send,
+            asides=fitness.told,
         )
         self._driver = Driver(self._engine, journal, self._ticked, self.vitals.fsyncs.add)
         self.failure = self._driver.failure
         self._hint: asyncio.TimerHandle | None = None
         self._greeting: asyncio.Handle | None = None
         self._incarnation = hard_state.incarnation
-        self._handover = Handover(self._engine, self._driver.until, lambda lacking_max: self._successors(lacking_max))
+        self._handover = Handover(
+            self._engine, self._driver.until, lambda lacking_max: self._successors(lacking_max), self.vitals, fitness
+        )
+        self.vitals.on_second.append(self._handover.look_at_health)
 
     def _peer_events(self) -> PeerEvents:
         return PeerEvents(
@@ -384,6 +390,23 @@ class RaftNode:
         """
         return not self.failure.done() and await self._handover.to_another(timeout_s)
 
+    def check_successor(self, name: str) -> None:
+        """Raises NotLeaderError or MembershipError unless `hand_over_to` can be tried."""
+        self._handover.check_successor(name)
+
+    async def hand_over_to(self, name: str) -> int:
+        """Return the term once that other member leads. Raises like `add_member`."""
+        self.check_successor(name)
+        timeout_s = 4 * self.pace.election_timeout_max_s
+        await self._handover.to_one_of([name], timeout_s)
+        if self.leader == self.options.name:
+            raise MembershipError(
+                f"{name} did not take over within {timeout_s:.1f} s: it may lag or be slow. Run `raftpay doctor`"
+            )
+        if self.leader != name:
+            raise NotLeaderError(self.leader)
+        return self.term
+
     def cannot_serve(self, why: str) -> None:
         """Ask another node to lead, unless one was asked a moment ago."""
         self._handover.cannot_serve(why)
@@ -439,8 +462,8 @@ class RaftNode:
         return [name for name in heard if membership.hellos[name].knows_pings]
 
     def _ticked(self) -> None:
-        self.vitals.tick()
         self._handover.tick()
+        self.vitals.tick()
         self.files.tick()
 
     def fail(self, error: Exception) -> None:

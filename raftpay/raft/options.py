@@ -22,6 +22,7 @@ class RaftOptions:
     append_bytes_max: a message takes more entries until it is this large.
     window_bytes_max: entries in flight to one follower.
     preferred_leaders: another node hands leadership over to one of these (handover.py).
+    steps_aside: a leader that has been sick for step_aside_s hands over to a healthy node (fitness.py).
     clock_error_max_s: the times of commands stay within half of it of the clocks of a majority (clocks.py).
     """
 
@@ -40,6 +41,8 @@ class RaftOptions:
     clients: dict[str, str] = field(default_factory=dict, hash=False)
     founders: tuple[str, ...] = ()
     preferred_leaders: tuple[str, ...] = ()
+    steps_aside: bool = True
+    step_aside_s: float = 8.0
     command_version: int = 1
     clock_error_max_s: float = 10.0
     listen: str = ""

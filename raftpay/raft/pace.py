@@ -18,11 +18,15 @@ FACTOR_MAX: Final = 10.0
 
 
 class Pace:
-    """The times in force. round_trip_us: what they are based on; 0 if not known yet."""
+    """The times in force. round_trip_us: what they are based on; 0 if not known yet.
+
+    distance_us: a leader's round trip to its nearest majority, which tells how many commands should be in flight.
+        Unlike round_trip_us it follows at once when a link becomes slow, if no queue can be the reason.
+    """
 
     def __init__(self, options: RaftOptions) -> None:
         self._options = options
-        self.round_trip_us = 0
+        self.round_trip_us = self.distance_us = 0
         self.round_trips_us: dict[str, int] = {}
         self._scale(1.0)
 
@@ -35,6 +39,11 @@ class Pace:
         """A heartbeat and its reply took so long."""
         known = self.round_trips_us.get(peer, round_trip_us)
         self.round_trips_us[peer] = max(1, min(round_trip_us, int(known * RISE) + 1))
+
+    def pinged(self, round_trip_s: float, *, is_quiet: bool) -> None:
+        """The nearest majority answers pings so fast. is_quiet: too little is sent for a queue to build up."""
+        round_trip_us = int(min(round_trip_s, 1.0) * 1e6)
+        self.distance_us = round_trip_us if is_quiet else min(self.distance_us, round_trip_us)
 
     def follow(self, round_trip_us: int) -> None:
         """Use this round trip from now on; 0 changes nothing."""

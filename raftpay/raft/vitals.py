@@ -24,8 +24,8 @@ ANSWERS_KEPT: Final = 16
 USUAL_RISE: Final = 1.0002
 # Timers are this coarse.
 TIMER_S: Final = 0.001
-# An idle cluster writes every ten seconds.
-FSYNC_KNOWN_S: Final = 15.0
+# A disk is judged by so many seconds with fsyncs, since an idle node makes only one in each.
+FSYNC_SECONDS: Final = 5
 
 
 class Timings:
@@ -45,7 +45,7 @@ class Monitor:
     """Measures this node and collects the figures of its peers.
 
     tick_s: how often `tick` is due. cpu_s, sent_bytes: used by this process, and sent to peers, since the start.
-    pinged: the connected peers whose release knows pings.
+    pinged: the connected peers whose release knows pings. asides: `Fitness.told`.
     own: the figures of the last second. on_second: called when they and all timings are renewed.
     commits: from the arrival of a command's oldest request to its result. loop_delays: of each tick.
     round_trips: by peer, of pings and heartbeats, including the time in both processes.
@@ -59,9 +59,10 @@ class Monitor:
         sent_bytes: Callable[[], int],
         pinged: Callable[[], list[str]],
         send: Callable[[str, Message], None],
+        asides: Callable[[float], tuple[float | None, bool]],
     ) -> None:
         self._tick_s, self._cpu_s, self._sent_bytes = tick_s, cpu_s, sent_bytes
-        self._pinged, self._send = pinged, send
+        self._pinged, self._send, self._asides = pinged, send, asides
         self.own = Vitals()
         self.on_second: list[Callable[[], None]] = []
         self.fsyncs, self.commits, self.loop_delays = Timings(), Timings(), Timings()
@@ -70,7 +71,7 @@ class Monitor:
         self._told: dict[str, tuple[float, Vitals]] = {}
         self._answers: dict[str, deque[tuple[float, float]]] = {}
         self._usual_s: dict[str, float] = {}
-        self._fsynced_s = float("-inf")
+        self._fsyncs_s: deque[float] = deque(maxlen=FSYNC_SECONDS)
         self._ping_count = 0
         self.start()
 
@@ -89,6 +90,12 @@ class Monitor:
         """The figures of the peers that have told them just now."""
         horizon_s = now() - FRESH_S
         return {peer: vitals for peer, (at_s, vitals) in self._told.items() if at_s > horizon_s}
+
+    @property
+    def silent(self) -> list[str]:
+        """The connected peers that should have told their figures, and have not."""
+        known = self.peers
+        return [peer for peer in self._pinged() if peer not in known]
 
     def tick(self) -> None:
         now_s, used_s = now(), self._cpu_s()
@@ -121,18 +128,20 @@ class Monitor:
         begun_s, used_s, sent_bytes = self._begun
         now_s = self._ticked_s
         lasted_s = now_s - begun_s
-        fsync_s = self.own.fsync_s if now_s - self._fsynced_s < FSYNC_KNOWN_S else 0.0
+        aside_s, is_resting = self._asides(now_s)
         for timings in (self.fsyncs, self.commits, self.loop_delays, *self.round_trips.values()):
             timings.renew()
         if self.fsyncs.last:
-            fsync_s, self._fsynced_s = median_low(self.fsyncs.last), now_s
+            self._fsyncs_s.append(median_low(self.fsyncs.last))
         self.own = Vitals(
             late_s=fmean(self.loop_delays.last),
             stalled=self._stalled_s / lasted_s,
             busy=(self._used_s - used_s) / lasted_s,
-            fsync_s=fsync_s,
+            fsync_s=median_low(self._fsyncs_s) if len(self._fsyncs_s) > FSYNC_SECONDS // 2 else 0.0,
             sent_bytes_s=int((self._sent_bytes() - sent_bytes) / lasted_s),
             links={peer: link for peer in self._answers if (link := self._link(peer)) is not None},
+            aside_s=aside_s,
+            is_resting=is_resting,
         )
         self._begin_second()
         for callback in self.on_second:

@@ -58,6 +58,7 @@ class Acts:
             Operations.found: self._found,
             Operations.add_member: self._add_member,
             Operations.remove_member: self._remove_member,
+            Operations.hand_over: self._hand_over,
             Operations.add_access: self._add_access,
             Operations.remove_access: self._remove_access,
         }
@@ -179,8 +180,21 @@ class Acts:
             raise ProtocolError(f"name: {complaint}")
         self._change(call, f"remove_member {asked.name}", lambda: self._raft.remove_member(asked.name))
 
-    def _change(self, call: Call, what: str, change: Callable[[], Coroutine[None, None, None]]) -> None:
-        """Change the members, once that has been recorded."""
+    def _hand_over(self, call: Call, asked: OldMember) -> None:
+        if complaint := name_complaint(asked.name):
+            raise ProtocolError(f"name: {complaint}")
+        try:
+            self._raft.check_successor(asked.name)
+        except MembershipError as error:
+            self._refusals.refuse(call, error)
+            return
+        if asked.name == self._raft.options.name:
+            call.answer(self._raft.term)
+        else:
+            self._change(call, f"hand_over {asked.name}", lambda: self._raft.hand_over_to(asked.name))
+
+    def _change(self, call: Call, what: str, change: Callable[[], Coroutine[None, None, int | None]]) -> None:
+        """Change the members or the leader, once that has been recorded. change: may return a reply of its own."""
 
         def begin() -> None:
             task = asyncio.get_running_loop().create_task(self._run(call, change()))
@@ -193,10 +207,10 @@ class Acts:
         else:
             begin()
 
-    async def _run(self, call: Call, change: Coroutine[None, None, None]) -> None:
+    async def _run(self, call: Call, change: Coroutine[None, None, int | None]) -> None:
         try:
             async with asyncio.timeout(self._config.limits.request_timeout_s):
-                await change
+                reply = await change
         except EngineStoppedError as error:
             call.refuse(UNKNOWN, str(error))
         except (RaftError, DiskFullError) as error:
@@ -204,7 +218,7 @@ class Acts:
         except TimeoutError:
             call.refuse(UNKNOWN, "no majority accepted the change in time")
         else:
-            call.answer(MembersChanged(self._raft.members_index))
+            call.answer(MembersChanged(self._raft.members_index) if reply is None else reply)
 
 
 class _Recording:

@@ -210,7 +210,8 @@ class GroupCommit:
 
     def _has_room(self) -> bool:
         """Whether another command may be in flight. On a long link it need not wait for a whole round trip."""
-        more = self._raft.pace.round_trip_us // ROUND_TRIP_STEP_US
+        pace = self._raft.pace
+        more = max(pace.round_trip_us, pace.distance_us) // ROUND_TRIP_STEP_US
         return len(self._in_flight) < self._commit.commands_in_flight_max + more
 
     def _rest(self, seconds: float) -> None:

@@ -15,6 +15,7 @@ class Counts(msgspec.Struct):
         log.
     scrubs: passes over all of a node's files. scrub_found, scrub_repaired: damaged files that they found and repaired.
         healed: how often a disk was free of damage again. wrong_books: nodes that stopped because of wrong books.
+    asides: how often a sick leader stepped aside.
     """
 
     answered: int = 0
@@ -34,6 +35,7 @@ class Counts(msgspec.Struct):
     scrub_repaired: int = 0
     healed: int = 0
     wrong_books: int = 0
+    asides: int = 0
 
     def add(self, other: Self) -> None:
         for name in self.__struct_fields__:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from raftpay.sim import altered, clocks, disk_faults, volumes
+from raftpay.sim import altered, clocks, disk_faults, sickness, volumes
 from raftpay.sim.churn import Churn
 from raftpay.sim.life import NEXT_COMMAND_VERSION, Life
 from raftpay.sim.loop import Schedule
@@ -45,10 +45,13 @@ KINDS: Final = {
     "membership": "a node is added, or one is removed and switched off",
     "upgrade": "a node is killed and comes back with the next release",
     **volumes.KINDS,
+    sickness.KIND: "for seconds a process is starved, or all its links or its disk are slow",
 }
 ROLES: Final = ("leader", "follower", "candidate", "down")
 # A process that is down cannot be paused or stalled, write elsewhere or hand over.
-IMPOSSIBLE: Final = {(kind, "down") for kind in ("pause", "stall", "misdirect", "transfer")} | altered.IMPOSSIBLE
+IMPOSSIBLE: Final = {
+    (kind, "down") for kind in ("pause", "stall", "sick", "misdirect", "transfer")
+} | altered.IMPOSSIBLE
 # A node that comes back asks for a snapshot within this time, or does not need one.
 FETCH_S_MAX: Final = 1.5
 # How long to keep a follower down until the leader no longer has the log that it lacks.
@@ -230,6 +233,17 @@ class Faults:
         else:
             member.ambushes[PROPOSE] = partial(loop.stall, rng.randint(1, 3), lasts_s)
         return None
+
+    def _sick(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
+        if member.life is None:
+            return self._miss()
+        if (part := rng.random()) < 0.4:
+            return sickness.starve(self._schedule, member.life.loop, rng)
+        if part < 0.8:
+            others = [other.name for other in self._members if other is not member]
+            return sickness.slow_links(self._network, member.name, others, rng)
+        member.slow_disk((0.15, 0.3))
+        return lambda: member.slow_disk(SYNC_S)
 
     # ---- network
 

@@ -30,6 +30,7 @@ from raftpay.sim.loop import Schedule
 from raftpay.sim.network import Network, SimLinks
 from raftpay.sim.scrubs import WatchedScrubbing
 from raftpay.sim.settings import CLUSTER, EPOCH_NS, Settings, client_address, cluster_config, peer_address
+from raftpay.sim.sickness import STEP_ASIDE_S, Asides
 from raftpay.sim.sockets import ConnectedLoop, Sockets
 from raftpay.sim.talk import TALKED_ABOUT, Talk
 from raftpay.sim.threads import Host, SimSteps, SimSyncs
@@ -189,15 +190,19 @@ class SimNode:
             founders=tuple(world.names),
             command_version=life.release,
             clock_error_max_s=self.clock_error_max_s,
+            step_aside_s=STEP_ASIDE_S,
         )
 
         contacts = life.contacts = Contacts(options, world.invariants.trace, loop.reading)
+        asides = Asides(self.name, world.invariants.trace, world.invariants.counts)
 
         def received(peer: str, message: Message) -> None:
             contacts.received(life.raft, message)
             life.events.received(peer, message)
             if isinstance(message, HeartbeatReply | AppendReply):
                 contacts.answered(life.raft, peer, message)
+            elif isinstance(message, Ping):
+                asides.received(peer, message)
 
         def hung_up(peer: str) -> None:
             contacts.hung_up(life.raft, peer)
@@ -217,6 +222,7 @@ class SimNode:
         )
         life.replica.join(options, parts)
         life.raft = raft = life.replica.raft
+        raft.watch_asides(asides.stepping_aside)
         raft.on_propose = partial(self._proposing, life)
         raft.on_act, raft.heir, life.journal.commit_index = self.begins, lambda: life.heir, lambda: raft.commit_index
         raft.failure.add_done_callback(lambda future: self._failed(future.result()))

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftpay.sim import volumes
+from raftpay.sim import sickness, volumes
 
 # The mean time between two faults of a storm.
 PAUSE_S: Final = 0.45
@@ -23,6 +23,8 @@ SWARMS: Final = 0.4
 SWARM_KINDS_MAX: Final = 5
 # In this share of runs directories change under their nodes.
 VOLUMES_SHARE: Final = 0.35
+# In this share of runs nodes are sick, for longer than a storm lasts.
+SICKNESS_SHARE: Final = 0.4
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +46,8 @@ class Fault:
 def plan(rng: random.Random, kinds: Sequence[str], *, first_s: float, last_s: float) -> list[Fault]:
     """Faults of these kinds over that time, in order. Each run has its own mix and pace."""
     others = [kind for kind in kinds if kind in volumes.KINDS]
-    kinds = [kind for kind in kinds if kind not in volumes.KINDS]
+    has_sickness = sickness.KIND in kinds
+    kinds = [kind for kind in kinds if kind not in (*volumes.KINDS, sickness.KIND)]
     if len(kinds) > SWARM_KINDS_MAX and rng.random() < SWARMS:
         swarm = rng.sample(kinds, rng.randint(1, SWARM_KINDS_MAX))
         kinds = [kind for kind in kinds if kind in swarm]
@@ -76,4 +79,9 @@ def plan(rng: random.Random, kinds: Sequence[str], *, first_s: float, last_s: fl
         for _ in range(rng.randint(1, 3)):
             at_s, lasts_s = rng.uniform(first_s, last_s - 2.0), rng.uniform(0.3, 2.5)
             faults.append(Fault(len(faults), at_s, rng.choice(others), "any", lasts_s, rng.getrandbits(48)))
+    if has_sickness and (not kinds or rng.random() < SICKNESS_SHARE):
+        for _ in range(rng.randint(1, 4)):
+            at_s, lasts_s = rng.uniform(first_s, last_s - 5.0), rng.uniform(*sickness.LASTS_S)
+            whom = rng.choice(["leader", "leader", "any"])
+            faults.append(Fault(len(faults), at_s, sickness.KIND, whom, lasts_s, rng.getrandbits(48)))
     return faults

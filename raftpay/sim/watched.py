@@ -91,6 +91,9 @@ class WatchedRaft(RaftNode):
             return 0
         return max(promise.index, min(match_index, self.commit_index))
 
+    def watch_asides(self, on_aside: Callable[[], None]) -> None:
+        self._handover.on_aside = on_aside
+
     def _successors(self, lacking_max: int) -> list[str]:
         return [self.heir()] if self.heir() else super()._successors(lacking_max)
 

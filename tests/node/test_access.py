@@ -239,7 +239,10 @@ def test_acts_are_on_record_with_who_did_them(tmp_path: Path) -> None:
             with pytest.raises(Rejected, match="peer: found"):
                 await admin.add_member("n4", peer="host or alice remove_access bob:1", client="127.0.0.9:2")
             await admin.add_member("n4", peer="127.0.0.9:1", client="127.0.0.9:2")
-            leader = await cluster.leader()
+            leader = (await cluster.followers())[0]
+            with pytest.raises(Rejected, match="n4 is a learner"):
+                await admin.hand_over("n4")
+            assert await admin.hand_over(leader.name) == await admin.hand_over(leader.name) == leader.raft.term
             await admin.remove_member("n4")
             await admin.remove_member(leader.name)
 
@@ -251,6 +254,7 @@ def test_acts_are_on_record_with_who_did_them(tmp_path: Path) -> None:
                 "operator add_access shop payer",
                 "operator remove_access shop",
                 "operator add_member n4 127.0.0.9:1 127.0.0.9:2",
+                f"operator hand_over {leader.name}",
                 "operator remove_member n4",
                 f"operator remove_member {leader.name}",
             ]

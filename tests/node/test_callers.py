@@ -38,6 +38,7 @@ MAY = {
         "take_over",
         "add_member",
         "remove_member",
+        "hand_over",
         "list_access",
         "add_access",
         "remove_access",

@@ -424,13 +424,12 @@ def test_an_entry_over_the_limit_is_refused_before_it_is_written(tmp_path: Path)
 def test_every_member_learns_how_the_others_run_and_followers_measure_each_other(tmp_path: Path) -> None:
     async def test(group: Group) -> None:
         leader = await group.leader()
-        await leader.raft.propose(b"one")
         one, other = (name for name, member in group.members.items() if member is not leader)
 
         def told() -> Vitals:
             return leader.raft.vitals.peers.get(one, Vitals())
 
-        await group.wait_until(lambda: other in told().links and told().fsync_s > 0)
+        await group.wait_until(lambda: other in told().links and told().busy > 0)
         link = told().links[other]
         assert 0 < link.usual_s <= link.round_trip_s
         assert set(leader.raft.retransmits()) == {one, other}

@@ -111,7 +111,7 @@ def test_most_runs_have_lulls_in_which_no_fault_lasts() -> None:
     runs = [plan(random.Random(seed), tuple(KINDS), first_s=0.2, last_s=14.0) for seed in range(100)]
 
     def has_lull(planned: list[Fault]) -> bool:
-        faults = [fault for fault in planned if fault.at_s < AT_THE_END_S]
+        faults = [fault for fault in planned if fault.at_s < AT_THE_END_S and fault.kind != "sick"]
         ends = [max(fault.at_s + fault.lasts_s for fault in faults[:place]) for place in range(1, len(faults))]
         return any(fault.at_s - end > 0.4 for fault, end in zip(faults[1:], ends, strict=True))
 
@@ -121,7 +121,7 @@ def test_most_runs_have_lulls_in_which_no_fault_lasts() -> None:
 def test_in_many_runs_a_few_kinds_strike_often() -> None:
     runs = [plan(random.Random(seed), tuple(KINDS), first_s=0.2, last_s=14.0) for seed in range(100)]
 
-    swarms = [run for run in runs if len(run) > 10 and len({fault.kind for fault in run}) <= SWARM_KINDS_MAX]
+    swarms = [run for run in runs if len(run) > 10 and len({fault.kind for fault in run} - {"sick"}) <= SWARM_KINDS_MAX]
 
     assert 25 < len(swarms) < 55
 

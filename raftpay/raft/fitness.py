@@ -1,0 +1,181 @@
+"""Which members are sick, and when a leader should step aside. Pure: handover.py feeds it the figures of vitals.py.
+
+1. Sick means clearly worse than another member, or than the node's own past. A machine or network that is slow as a
+   whole makes nobody sick, and neither does distance or work.
+2. A leader steps aside for a member that was well and clearly better in most of the last seconds.
+3. Nobody steps aside shortly after another node has.
+4. A leader that has been sick ever since it took over from a sick one waits far longer: it is the leading that makes
+   these nodes sick, or leadership has come back for a reason.
+5. A node that has stepped aside rests, for longer each time. It may look well only because it has less to do.
+"""
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import ceil, inf
+from typing import Final
+
+from raftpay.raft.messages import Link, Vitals
+
+STARVED: Final = "it gets too little processor time"
+SLOW_LINKS: Final = "its links have become slow"
+SLOW_DISK: Final = "its disk is slow"
+
+# A starved node is stalled for at least this share of the time, for so many times as long as another, and for so many
+# times as long as it runs. A node that runs more is busy.
+STALLED_MIN: Final = 0.25
+STALLED_TIMES_PEER: Final = 4
+STALLED_TIMES_BUSY: Final = 2
+# Slow links take so many times as long to a majority as usual, and this much on top.
+ROUND_TRIP_TIMES: Final = 2
+ROUND_TRIP_MORE_S: Final = 0.003
+# Answers that come this much later than the fastest one are no sign of lost packets.
+JITTER_S: Final = 0.005
+FSYNC_MIN_S: Final = 0.015
+FSYNC_TIMES_PEER: Final = 5
+# A node that sends more may fill the queues of its own links and disk.
+BULK_BYTES_S: Final = 256 * 1024
+
+# The share of the last seconds in rule 2.
+MOST: Final = 0.75
+# As multiples of `step_aside_s`: the gap of rule 3, and the first wait of rule 4 and rest of rule 5.
+GAP: Final = 2.5
+PATIENCE: Final = 15
+REST: Final = 4
+# Waits and rests grow by this factor with each time that the node has stepped aside in the last two hours.
+GROWTH: Final = 4
+REMEMBERED_S: Final = 7200.0
+WAIT_MAX_S: Final = 3600.0
+# So many seconds in a row show that a node can lead.
+WELL_S: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """One second of the cluster. vitals: by name, of those members whose figures are known."""
+
+    vitals: Mapping[str, Vitals]
+    voters: Sequence[str]
+
+    def sickness(self, name: str) -> str:
+        """What is wrong with a member; "" if nothing is known to be."""
+        others = [other for other in self.voters if other != name and other in self.vitals]
+        if name not in self.vitals:
+            return ""
+        if any(self._is_starved(name, beside=other) for other in others):
+            return STARVED
+        if inf > self.round_trip_s(name) > ROUND_TRIP_TIMES * self._usual_s(name) + ROUND_TRIP_MORE_S:
+            return SLOW_LINKS
+        faster = [other for other in others if self._has_slower_disk(name, beside=other)]
+        return SLOW_DISK if len(faster) > len(others) / 2 else ""
+
+    def better_than(self, name: str) -> list[str]:
+        """The voters that are well, and clearly better at what ails this member."""
+        sickness = self.sickness(name)
+        if not sickness:
+            return []
+        well = [other for other in self.voters if other in self.vitals and not self.sickness(other)]
+        if sickness == STARVED:
+            return [other for other in well if self._is_starved(name, beside=other)]
+        if sickness == SLOW_DISK:
+            return [other for other in well if self._has_slower_disk(name, beside=other)]
+        return [other for other in well if ROUND_TRIP_TIMES * self.round_trip_s(other) < self.round_trip_s(name)]
+
+    def round_trip_s(self, name: str) -> float:
+        """What the links add to each commit if this member leads; infinite if that is not known."""
+        return self._to_majority([self._delay_s(name, other) for other in self.voters if other != name])
+
+    def _usual_s(self, name: str) -> float:
+        ends = (self._ends(name, other) for other in self.voters if other != name)
+        return self._to_majority([min((link.usual_s for link in links), default=inf) for links in ends])
+
+    def _to_majority(self, times_s: list[float]) -> float:
+        return sorted([0.0, *times_s])[len(self.voters) // 2]
+
+    def _ends(self, one: str, other: str) -> list[Link]:
+        """A link as both of its ends see it; empty unless both do."""
+        ways = (one, other), (other, one)
+        links = [self.vitals[a].links[b] for a, b in ways if a in self.vitals and b in self.vitals[a].links]
+        return links if len(links) == len(ways) else []
+
+    def _delay_s(self, one: str, other: str) -> float:
+        """The round trip with the cost of lost packets, less what the two processes may have added."""
+        ends = self._ends(one, other)
+        if not ends:
+            return inf
+        late_s = self.vitals[one].late_s + self.vitals[other].late_s
+        shortest_s, answer_s = min(link.round_trip_s for link in ends), min(link.answer_s for link in ends)
+        return max(0.0, shortest_s - late_s, answer_s - 3 * late_s - JITTER_S)
+
+    def _is_starved(self, name: str, *, beside: str) -> bool:
+        own, other = self.vitals[name], self.vitals[beside]
+        return own.stalled >= max(STALLED_MIN, STALLED_TIMES_BUSY * own.busy, STALLED_TIMES_PEER * other.stalled)
+
+    def _has_slower_disk(self, name: str, *, beside: str) -> bool:
+        own, other = self.vitals[name], self.vitals[beside]
+        is_comparable = other.fsync_s > 0 and own.sent_bytes_s < BULK_BYTES_S
+        return is_comparable and own.fsync_s - own.late_s >= max(FSYNC_MIN_S, FSYNC_TIMES_PEER * other.fsync_s)
+
+
+class Fitness:
+    """Rules 2 to 5 for one node. sick_s: for how long it is sick before it steps aside. Times are monotonic."""
+
+    def __init__(self, name: str, sick_s: float) -> None:
+        self._name, self._sick_s = name, sick_s
+        # The better members in each of the last seconds of this term.
+        self._better: deque[list[str]] = deque(maxlen=max(1, ceil(sick_s)))
+        self._own_asides_s: list[float] = []
+        self._latest_aside_s = -inf
+        self._led_since_s = self._patient_until_s = self._rests_until_s = -inf
+        self._well_s = 0
+        # It has asked another node to take over in this term, in vain.
+        self._has_asked = False
+
+    def told(self, now_s: float) -> tuple[float | None, bool]:
+        """For the peers: how long ago this node stepped aside, and whether it rests."""
+        return now_s - self._own_asides_s[-1] if self._own_asides_s else None, now_s < self._rests_until_s
+
+    def begin_term(self, now_s: float) -> None:
+        """This node leads."""
+        self._better.clear()
+        self._led_since_s, self._well_s, self._has_asked = now_s, 0, False
+
+    def successors(self, survey: Survey, now_s: float) -> list[str]:
+        """For whom this leader should step aside now, the best first. Call it once a second."""
+        for vitals in survey.vitals.values():
+            if vitals.aside_s is not None:
+                self._latest_aside_s = max(self._latest_aside_s, now_s - vitals.aside_s)
+        better = survey.better_than(self._name)
+        self._better.append(better)
+        if self._well_s < WELL_S:
+            self._well_s = 0 if survey.sickness(self._name) else self._well_s + 1
+        if len(self._better) < self._sick_s or now_s < self._not_before_s(now_s):
+            return []
+        steady = [name for name in better if sum(name in then for then in self._better) >= MOST * len(self._better)]
+        return sorted(steady, key=lambda name: (survey.vitals[name].is_resting, survey.round_trip_s(name)))
+
+    def _not_before_s(self, now_s: float) -> float:
+        gap_end_s = self._latest_aside_s + GAP * self._sick_s
+        is_sick_heir = self._well_s < WELL_S and self._led_since_s < gap_end_s and not self._has_asked
+        end_s = self._latest_aside_s + self._grown_s(PATIENCE, now_s) if is_sick_heir else gap_end_s
+        return max(end_s, self._patient_until_s)
+
+    def begin_attempt(self) -> None:
+        """This leader tries to step aside. Another attempt needs new evidence."""
+        self._better.clear()
+
+    def stepped_aside(self, now_s: float) -> None:
+        """This node has asked another to take over."""
+        self._rests_until_s = now_s + self._grown_s(REST, now_s)
+        self._own_asides_s = [*self._remembered(now_s), now_s]
+        self._latest_aside_s, self._has_asked = now_s, True
+
+    def was_busy(self, now_s: float) -> None:
+        """This leader's links turned out to be full rather than slow."""
+        self._patient_until_s = now_s + PATIENCE * self._sick_s
+
+    def _remembered(self, now_s: float) -> list[float]:
+        return [at_s for at_s in self._own_asides_s if at_s > now_s - REMEMBERED_S]
+
+    def _grown_s(self, times: float, now_s: float) -> float:
+        return min(WAIT_MAX_S, times * self._sick_s * float(GROWTH ** min(len(self._remembered(now_s)), 10)))
