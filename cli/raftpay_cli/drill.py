@@ -4,7 +4,8 @@ import getpass
 import os
 import random
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -16,11 +17,12 @@ from rich.text import Text
 from raftpay.config import ClusterConfig, load
 from raftpay.drills.faults import FaultsOptions, drill_faults
 from raftpay.drills.folder import PAGE_NAME
+from raftpay.drills.gray import ROLES, SICKNESSES, GrayOptions, drill_gray
 from raftpay.drills.history import FOLDER_NAME, PastDrill, history
 from raftpay.drills.machines import NewMachines, live_machines
 from raftpay.drills.network import move_in
 from raftpay.drills.node import drill_node
-from raftpay.drills.page import amounts, lost_count, outage, phases, subject
+from raftpay.drills.page import CASE_HEADS, amounts, case_row, lost_count, outage, phases, subject
 from raftpay.drills.payers import Payers
 from raftpay.drills.quorum import drill_quorum
 from raftpay.drills.report import Course, Report
@@ -100,19 +102,24 @@ def live_option(function: Callable[..., int]) -> Callable[..., int]:
     )
 
 
-def _kinds(_context: click.Context, _parameter: click.Parameter, value: str | None) -> list[str] | None:
+def _kinds(
+    known: Collection[str], _context: click.Context, _parameter: click.Parameter, value: str | None
+) -> list[str] | None:
     if value is None:
         return None
     kinds = [kind.strip() for kind in value.split(",")]
-    if unknown := [kind for kind in kinds if kind not in KINDS]:
-        raise click.BadParameter(f"there is no fault {unknown[0]!r}; there are {', '.join(KINDS)}")
+    if unknown := [kind for kind in kinds if kind not in known]:
+        raise click.BadParameter(f"there is no fault {unknown[0]!r}; there are {', '.join(known)}")
     return list(dict.fromkeys(kinds))
 
 
 @drill.command(epilog="\b\nKinds of faults:\n" + "\n".join(f"{kind:<9} {meaning}" for kind, meaning in KINDS.items()))
 @click.option("--minutes", type=Duration(min=0), default=10.0, metavar="N", help="How long.  [default: 10]")
 @click.option(
-    "--kinds", callback=_kinds, metavar="KIND,…", help="The faults.  [default: all that this machine permits]"
+    "--kinds",
+    callback=partial(_kinds, KINDS),
+    metavar="KIND,…",
+    help="The faults.  [default: all that this machine permits]",
 )
 @click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
 @click.option("--seed", type=int, metavar="S", help="Determines whom the faults hit, and how.  [default: a new one]")
@@ -133,6 +140,46 @@ def faults(
     options = FaultsOptions(kinds, minutes, int(nodes), seed)
     course = Course("faults", f"Faults strike: {', '.join(kinds)} (seed {seed})", nodes=int(nodes))
     return _run(settings, course, out, lambda folder: drill_faults(options, folder, course, say))
+
+
+@drill.command(
+    epilog="\b\nKinds of sickness:\n" + "\n".join(f"{kind:<5} {how}" for kind, (how, _) in SICKNESSES.items())
+)
+@click.option("--kinds", callback=partial(_kinds, SICKNESSES), metavar="KIND,…", help="The sicknesses.  [default: all]")
+@click.option("--on", "role", type=click.Choice(ROLES), help="Whom they strike.  [default: one after the other]")
+@click.option("--nodes", type=click.Choice(["3", "5"]), default="3", help="Size of the cluster.  [default: 3]")
+@click.option("--calm", type=Duration(5, 900), default=15.0, metavar="N", help="Seconds before each.  [default: 15]")
+@click.option(
+    "--seconds",
+    "sick_s",
+    type=Duration(0, 900),
+    default=30.0,
+    metavar="N",
+    help="How long each lasts at least, before the p50 after it is measured.  [default: 30]",
+)
+@out_option
+@operator_option
+@pass_settings
+def gray(
+    settings: Settings,
+    /,
+    kinds: list[str] | None,
+    role: str | None,
+    nodes: str,
+    calm: float,
+    sick_s: float,
+    out: Path | None,
+) -> int:
+    """Make a node sick without killing it, and time detection, diagnosis and healing.
+
+    Each case takes a minute on a new test cluster, which gets 200 single payments a second. The drill passes if within
+    30 s `raftpay doctor` names the node and the cause, and a payer's p50 is back within twice the calm one although the
+    node is still sick; and if no payment is lost, doubled or refused. Other work on this machine spoils the figures.
+    """
+    options = GrayOptions(kinds or list(SICKNESSES), [role] if role else ROLES, int(nodes), calm, sick_s)
+    scope = f"The {' or a '.join(options.roles)} falls sick: {', '.join(options.kinds)}"
+    course = Course("gray", scope, nodes=options.nodes)
+    return _run(settings, course, out, lambda folder: drill_gray(options, folder, course, say))
 
 
 @drill.command()
@@ -388,6 +435,11 @@ def _run(settings: Settings, course: Course, out: Path | None, body: Callable[[P
 
 def _shown(report: Report, folder: Path) -> Iterator[Table | Text]:
     yield facts(_figures(report))
+    if report.cases:
+        cases = table(*CASE_HEADS, right=CASE_HEADS[2:])
+        for case in report.cases:
+            cases.add_row(*case_row(case))
+        yield cases
     checks = table("checked", "", "found")
     for finding in report.findings:
         checks.add_row(finding.claim, word("ok" if finding.is_good else "differs"), finding.found)

@@ -3,18 +3,21 @@
 from collections.abc import Iterable, Iterator, Sequence
 from html import escape
 from importlib.resources import files
+from math import ceil
 from string import Template
 from typing import Final
 
 from raftpay.drills.history import PastDrill
 from raftpay.drills.picture.svg import render
-from raftpay.drills.report import Payments, Report
+from raftpay.drills.picture.timeline import Series
+from raftpay.drills.report import Case, Payments, Report
 from raftpay.drills.standards import answers, seconds
 from raftpay.drills.strikes import KINDS
 from raftpay.payments import money
 
 _TITLES: Final = {
     "faults": "Drill: faults under load",
+    "gray": "Drill: a node is sick, but does not fail",
     "node": "Drill: a machine is lost",
     "site": "Drill: a whole zone is lost",
     "restore": "Drill: the ledger is restored from the backup",
@@ -29,6 +32,7 @@ _PHASES: Final = (
     ("first_payment", "First payment", "the next one that was acknowledged"),
     ("redundant", "Full redundancy", "as many copies of the ledger as before"),
 )
+CASE_HEADS: Final = ("sickness", "of", "detected", "diagnosed", "new leader", "healed", "p50 before", "during", "after")
 
 
 def render_page(report: Report) -> str:
@@ -75,6 +79,16 @@ def phases(report: Report) -> list[tuple[str, str, str]]:
     return [(name, seconds(after_s), meaning) for after_s, name, meaning in sorted(reached)]
 
 
+def case_row(case: Case) -> list[str]:
+    """Under CASE_HEADS."""
+    times = (case.detected_s, case.diagnosed_s, case.handed_over_s, case.healed_s)
+    detected, diagnosed, handed_over, healed = ("never" if at_s is None else f"{at_s:.0f} s" for at_s in times)
+    if case.leader_changes != 1:
+        handed_over = f"{handed_over}, {case.leader_changes} in all" if case.leader_changes else "-"
+    p50s = ("-" if ms is None else f"{ms:,.1f} ms" for ms in (case.before_ms, case.during_ms, case.after_ms))
+    return [case.kind, case.role, detected, diagnosed, handed_over, "no harm" if case.healed_s == 0 else healed, *p50s]
+
+
 def outage(report: Report | PastDrill) -> str:
     """A drill that failed may not have measured it."""
     return seconds(report.outage_s) if report.is_good or report.outage_s else "unknown"
@@ -100,7 +114,7 @@ def _figures(report: Report) -> Iterator[str]:
     yield _figure(outage(report), "without payments" if recovery else "longest time without payments")
     yield _figure(lost_count(report), "acknowledged payments lost")
     if recovery is None:
-        yield _figure(f"{len(report.strikes):,}", "faults under load")
+        yield _figure(f"{len(report.strikes) + len(report.cases):,}", "faults under load")
     else:
         redundant_s = recovery.redundant_s
         yield _figure("-" if redundant_s is None else seconds(redundant_s), "until full redundancy")
@@ -112,6 +126,10 @@ def _figure(value: str, name: str) -> str:
 
 
 def _picture(report: Report) -> str:
+    if report.cases:
+        p50s = Series(1.0, [ceil(ms or 0) for ms in report.p50_ms] or [0])
+        title, below = "How long a payment took (p50), as clients saw it", "below: while a node was sick"
+        return render(p50s, [], None, title=title, subtitle=below, bands=report.bands, unit="milliseconds")
     return render(
         report.payments,
         report.marks,
@@ -141,6 +159,9 @@ def _tables(report: Report) -> Iterator[str]:
         yield _table(
             "Faults", ("kind", "times", "longest time without payments", ""), list(_strikes(report)), numbers=(1, 2)
         )
+    if report.cases:
+        yield _table("Sick nodes", CASE_HEADS, map(case_row, report.cases), numbers=range(2, len(CASE_HEADS)))
+        yield _table("Sicknesses", (), {case.kind: case.sickness for case in report.cases}.items())
     rows = [(finding.claim, "yes" if finding.is_good else "NO", finding.found) for finding in report.findings]
     yield _table("What was checked", ("", "holds", "found"), rows)
     if report.is_good:

@@ -23,6 +23,7 @@ from raftpay.drills.picture.timeline import (
     bucket_for,
     gap_around,
     longest_gap,
+    p50_by_second,
     throughput,
 )
 
@@ -63,6 +64,36 @@ class Strike(Struct, frozen=True):
     silence_s: float
 
 
+class Case(Struct, frozen=True, kw_only=True):
+    """One sick node. Times are seconds from when it fell sick; None if that did not happen.
+
+    kind, role: what ailed it, and whether it led. sickness: in words. lasted: for so long it was sick.
+    detected_s: the doctor had any finding. diagnosed_s: it named this node and the right cause.
+    handed_over_s: another node led. healed_s: a payer's p50 was within twice the calm one again; 0 if it stayed so.
+    before_ms, during_ms, after_ms: that p50 while calm, until it was healed, and at the end with the node still sick.
+    wrong: findings before the sickness, and about other nodes.
+    """
+
+    kind: str
+    role: str
+    node: str
+    sickness: str
+    lasted: Span
+    detected_s: float | None
+    diagnosed_s: float | None
+    handed_over_s: float | None
+    leader_changes: int
+    healed_s: float | None
+    before_ms: float | None
+    during_ms: float | None
+    after_ms: float | None
+    wrong: list[str]
+
+    @property
+    def name(self) -> str:
+        return f"{self.kind} on the {self.role}"
+
+
 class Report(Struct, frozen=True, kw_only=True):
     """Everything. Times in seconds count from the first acknowledgement, or from the disaster if that came
     first, but for those in `recovery`.
@@ -76,6 +107,7 @@ class Report(Struct, frozen=True, kw_only=True):
         acknowledged; 0 if none was lost.
     target: the URL of the backup, "" if the drill used none. operator, host: who ran it, and on which machine.
     ledger: at the disaster, or at the end where there are many; None if the drill did not get so far.
+    cases, p50_ms: only of the drill gray; a payer's p50 in each second, None if nothing was answered.
     """
 
     drill: str
@@ -89,6 +121,8 @@ class Report(Struct, frozen=True, kw_only=True):
     findings: list[Finding]
     recovery: Recovery | None = None
     strikes: list[Strike] = []
+    cases: list[Case] = []
+    p50_ms: list[float | None] = []
     acknowledged: int
     at_risk: Payments
     lost: Payments
@@ -109,7 +143,7 @@ class Report(Struct, frozen=True, kw_only=True):
 class Course:
     """What a drill observes on its way. All moments are by the monotonic clock.
 
-    step: how many payments clients make between two events.
+    step: how many payments clients make between two events. cases: their times count from the first of `acks`, at 0.
     moments: by the names of the fields of `Recovery`, without `_s`. struck_at: the disaster; None where there are many.
     """
 
@@ -124,6 +158,7 @@ class Course:
     disaster: str = ""
     moments: dict[str, float] = field(default_factory=dict)
     strikes: list[Strike] = field(default_factory=list)
+    cases: list[Case] = field(default_factory=list)
     acks: list[Ack] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
     at_risk: Payments = field(default_factory=lambda: Payments(0, {}))
@@ -171,6 +206,10 @@ def conclude(course: Course) -> Report:
         Band(kind, [one.lasted for one in strikes if one.kind == kind])
         for kind in dict.fromkeys(one.kind for one in strikes)
     ]
+    bands += [
+        Band(kind, [case.lasted for case in course.cases if case.kind == kind])
+        for kind in dict.fromkeys(case.kind for case in course.cases)
+    ]
     end_s = max([0.0, *(span.end_s for band in bands for span in band.spans), *(ack.at_s for ack in acks[-1:])])
     return Report(
         drill=course.drill,
@@ -184,6 +223,8 @@ def conclude(course: Course) -> Report:
         findings=course.findings,
         recovery=recovery,
         strikes=strikes,
+        cases=course.cases,
+        p50_ms=p50_by_second(acks) if course.cases else [],
         acknowledged=sum(ack.payments for ack in acks),
         at_risk=course.at_risk,
         lost=course.lost,

@@ -222,6 +222,10 @@ class Supervisor:
             case "cure":
                 message = f"{name} is cured" if str(cluster.sickness(name)) else f"{name} was not slowed"
                 cluster.cure(name)
+                # "leader" may mean another node by now.
+                message += "".join(
+                    f"; {other} is still sick" for other in cluster.names if str(cluster.sickness(other))
+                )
             case _:
                 message = self._start(name)
         return self._answer(node=name, message=message)

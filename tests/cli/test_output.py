@@ -54,7 +54,7 @@ QUESTIONS = {
     ("sim",),
 }
 # These last; how they end is tried in test_up.py, test_demo.py and tests/drills.
-DRILLS = {("drill", kind) for kind in ("faults", "node", "restore", "quorum", "switch", "promote", "site")}
+DRILLS = {("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site")}
 LASTING = {("node", "run"), ("demo",), *DRILLS}
 # A lost token would be lost for ever, so it is printed first; `access remove` needs TLS and is tried in test_access.py.
 ACCESS = {("access", "add"), ("access", "remove")}

@@ -57,10 +57,11 @@ def render(
     subtitle: str,
     bands: Sequence[Band] = (),
     since: str = "the first acknowledgement",
+    unit: str = "payments per second",
 ) -> str:
     """The whole file. silence: the gap to shade and name, if there was one. bands: with short names.
 
-    since: what happened at 0 s.
+    since: what happened at 0 s. unit: of the series' rates.
     """
     rate_ticks = ticks(max(series.rates), count_max=5)
     labels = place_labels(marks, lambda at_s: Frame(0, series.end_s, 1).x(at_s))
@@ -68,7 +69,7 @@ def render(
     frame = Frame(_HEAD + lanes * _LANE + 8, series.end_s, rate_ticks[-1])
     parts = [
         head(title, subtitle, height=HEIGHT + len(bands) * _BAND),
-        _axes(frame, series, rate_ticks, since),
+        _axes(frame, series, rate_ticks, since, unit),
         _shade(frame, silence) if silence is not None else "",
         _bars(frame, series),
         _gap_name(frame, silence) if silence is not None else "",
@@ -107,7 +108,7 @@ def place_labels(marks: Sequence[Mark], x_of: Callable[[float], float]) -> list[
     ]
 
 
-def _axes(frame: Frame, series: Series, rate_ticks: Sequence[float], since: str) -> str:
+def _axes(frame: Frame, series: Series, rate_ticks: Sequence[float], since: str, unit: str) -> str:
     parts = []
     for rate in rate_ticks:
         y, kind = frame.y(rate), "axis" if rate == 0 else "grid"
@@ -120,7 +121,7 @@ def _axes(frame: Frame, series: Series, rate_ticks: Sequence[float], since: str)
     parts.append(text_at((_LEFT + _RIGHT) / 2, HEIGHT - 14, f"seconds since {since}", "quiet", "middle"))
     middle = (frame.top + _BOTTOM) / 2
     width = seconds_label(series.bucket_s) if series.bucket_s >= 1 else f"{series.bucket_s * 1000:g} ms"
-    unit = f"payments per second, each {width}"
+    unit += f", each {width}"
     parts.append(
         f'<text class="quiet" text-anchor="middle" transform="translate(20 {middle:.1f}) rotate(-90)">{unit}</text>'
     )

@@ -140,6 +140,14 @@ def pace(acks: Sequence[Ack], span: Span) -> Pace:
     return Pace(rate(acks, span) or 0.0, percentile(latencies_ms, 0.5), percentile(latencies_ms, 0.99))
 
 
+def p50_by_second(acks: Sequence[Ack]) -> list[float | None]:
+    """The median latency in milliseconds of each second from 0 on; None where nothing was answered."""
+    seconds: list[list[float]] = [[] for _ in range(int(max((ack.at_s for ack in acks), default=-1)) + 1)]
+    for ack in acks:
+        seconds[int(ack.at_s)].append(round(ack.latency_s * 1000, 2))
+    return [percentile(latencies_ms, 0.5) for latencies_ms in seconds]
+
+
 def bucket_for(duration_s: float, *, buckets_max: int) -> float:
     """A round bucket width, at least BUCKET_MIN_S, with which `buckets_max` buckets cover the duration."""
     needed = max(duration_s / buckets_max, BUCKET_MIN_S)
