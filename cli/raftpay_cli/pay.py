@@ -6,13 +6,14 @@ import asyncio
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import click
+import msgspec
 from click.core import ParameterSource
 
 from raftpay.errors import ConfigError
-from raftpay.payments import Noun, PayOptions, PayRun, Summary, check_file, money
+from raftpay.payments import Layout, Noun, PayOptions, PayRun, Summary, check_file, money, read_profile
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
 from raftpay_cli.command import Command, Duration, pass_settings
@@ -24,11 +25,37 @@ from raftpay_cli.pay_progress import progress
 from raftpay_cli.pay_summary import check_tables, early_ending, tables, value
 from raftpay_cli.settings import Settings
 
+_LAYOUT_OPTIONS: Final = (
+    click.option(
+        "--map",
+        multiple=True,
+        metavar="OURS=THEIRS",
+        help="The file's name or number for one of our columns, like amount=Betrag; repeatable.",
+    ),
+    click.option(
+        "--set",
+        multiple=True,
+        metavar="OURS=VALUE",
+        help="The value of a column on every line, like debit_account=firm; repeatable.",
+    ),
+    click.option("--decimal", type=click.Choice([".", ","]), help="The decimal mark, if the amounts do not show it."),
+    click.option("--encoding", metavar="NAME", help="The encoding, like windows-1250, if the text does not show it."),
+    click.option("--sheet", metavar="NAME", help="The sheet to read, if a workbook has several tables."),
+    click.option("--complete", is_flag=True, help="The file is whole, although its last line has no line break."),
+    click.option(
+        "--profile",
+        type=click.Path(path_type=Path),
+        metavar="PATH",
+        help='A TOML file with the options above, like map.amount = "Betrag". The command line overrides it.',
+    ),
+)
+
 
 def file_options(function: Callable[..., int]) -> Callable[..., int]:
     """The argument and options of both commands."""
     decorators = (
-        click.argument("file", type=click.Path(path_type=Path)),
+        click.argument("file", type=click.Path(path_type=Path, allow_dash=True)),
+        *_LAYOUT_OPTIONS,
         click.option(
             "--workers",
             type=click.IntRange(1, WORKERS_MAX),
@@ -45,7 +72,7 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
             metavar="SECONDS",
             help="How long to continue while no majority of the nodes answers.",
         ),
-        click.option("--check", is_flag=True, help="Only check the file; nothing is sent, no cluster is needed."),
+        click.option("--check", is_flag=True, help="Only show how the file is read; needs no cluster."),
         click.option("--skip-malformed", is_flag=True, help="Send the other lines even if some are malformed."),
         click.option("--strict", is_flag=True, help="Send nothing if any line is malformed. This is the default."),
         click.option(
@@ -94,12 +121,14 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
 @pass_settings
 # Any: what click hands over for the options that both commands take.
 def pay(settings: Settings, /, file: Path, **given: Any) -> int:
-    """Pay every line of FILE, a CSV, exactly once. If interrupted, run the same command again.
+    """Pay every line of FILE exactly once. If interrupted, run the same command again.
+
+    FILE is CSV in any usual dialect, a workbook, an ISO 20022 message (pain.001, pacs.008, pacs.004), or - for a pipe.
 
     \b
-    Columns, by their names in the first line:
+    Columns, by their names in the header:
       debit_account, credit_account, amount (like 12.34), currency
-      optional: id, code, reference, pending, timeout_s
+      optional: id, code, reference, pending, timeout_s, metadata.KEY
 
     The same file never pays twice, on whatever machine. If it is unclear what a changed file means, nothing is sent,
     and you are told what to decide. Lines with new ids are new payments, whatever else they say.
@@ -114,12 +143,13 @@ def pay(settings: Settings, /, file: Path, **given: Any) -> int:
 @pass_settings
 # Any: what click hands over for the options that both commands take.
 def load(settings: Settings, /, file: Path, **given: Any) -> int:
-    """Open the accounts of FILE, a CSV. If interrupted, run the same command again.
+    """Open the accounts of FILE: CSV, a workbook, or - for a pipe. If interrupted, run the same command again.
 
     \b
-    Columns, by their names in the first line:
+    Columns, by their names in the header:
       id, currency
-      optional: code, reference, overdraft_limit (like 500.00),
+      optional: code, reference, metadata.KEY,
+      overdraft_limit (like 500.00; 0 allows no overdraft, empty sets no limit),
       flags (debits_must_not_exceed_credits, credits_must_not_exceed_debits, closed; separated by |)
     """
     return _bring_in(settings, _options(settings, file, Noun.ACCOUNTS, given), given)
@@ -147,7 +177,20 @@ def _options(settings: Settings, file: Path, noun: Noun, given: dict[str, Any]) 
         may_ignore_columns=given["ignore_columns"],
         exponents=dict(map(_exponent, given["exponents"])),
         is_run_empty=is_run_given and not given["run"],
+        layout=_layout(given),
     )
+
+
+def _layout(given: dict[str, Any]) -> Layout:
+    layout = read_profile(given["profile"]) if given["profile"] else Layout()
+    said = {name: given[name] for name in ("decimal", "encoding", "sheet", "complete") if given[name]}
+    for name in ("map", "set"):
+        pairs = [text.partition("=") for text in given[name]]
+        for ours, equals, _ in pairs:
+            if not equals or [each[0] for each in pairs].count(ours) > 1:
+                raise ConfigError(f"--{name} {ours}: expected each column once, as in --{name} currency=…")
+        said[name] = getattr(layout, name) | {ours: theirs for ours, _, theirs in pairs}
+    return msgspec.structs.replace(layout, **said)
 
 
 def _exponent(text: str) -> tuple[str, int]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from rich.table import Table
 from rich.text import Text
 
+from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.payments import Noun, PayOptions, Summary, moment, money
 from raftpay_cli.output import facts, table
 
@@ -52,7 +53,9 @@ def value(options: PayOptions, summary: Summary, *, is_check: bool = False) -> d
         "report": str(summary.report) if summary.report else None,
         "understood": summary.understood,
     }
-    if not is_check:
+    if is_check:
+        fields["first_lines"] = [{"line": line, **_cells(options, event)} for line, event in summary.first_events]
+    else:
         fields |= {
             "answer": str(summary.answer) if summary.answer else None,
             "exists": summary.exists,
@@ -73,6 +76,7 @@ def tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str
     """The summary of a run, for people."""
     is_payments = options.noun is Noun.PAYMENTS
     done = "opened" if not is_payments else "paid or reserved" if summary.has_pending else "paid"
+    yield from _understood(summary)
     if summary.answer:
         yield Text(f"The answer is in {summary.answer}")
     if summary.ending == "done_before":
@@ -110,9 +114,51 @@ def _again(summary: Summary) -> str:
 
 def check_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
     """The summary of a check, for people."""
+    yield from _understood(summary)
+    if summary.first_events:
+        rows = [{"line": str(line), **_cells(options, event)} for line, event in summary.first_events]
+        names = [name for name in rows[0] if any(row[name] for row in rows)]
+        first = table(*names, right=("line", "amount", "overdraft_limit"), title="the first lines")
+        for row in rows:
+            first.add_row(*(row[name] for name in names))
+        yield first
     yield facts([("could be sent", f"{summary.created:,}"), ("malformed", f"{summary.rejected:,}")])
     yield from _total_tables(options, summary, "could be sent")
     yield from _rejection_tables(summary)
+
+
+def _understood(summary: Summary) -> Iterator[str]:
+    if summary.understood:
+        yield f"Read as: {'; '.join(summary.understood)}"
+
+
+def _cells(options: PayOptions, event: Transfer | Account) -> dict[str, str]:
+    """A line as it was read, in the documented form."""
+
+    def amount(minor: int | None) -> str:
+        return (
+            "" if minor is None else money.format(minor, event.currency, exponent=options.exponents.get(event.currency))
+        )
+
+    if isinstance(event, Account):
+        limit = event.overdraft_limit if event.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS else None
+        own = {"id": event.id, "overdraft_limit": amount(limit)}
+    else:
+        own = {
+            # An id that `pay` makes is not known before the run.
+            "id": "" if event.id.startswith(":") else event.id,
+            "debit_account": event.debit_account,
+            "credit_account": event.credit_account,
+            "amount": amount(event.amount),
+            "pending": "true" if event.flags & TransferFlag.PENDING else "",
+        }
+    metadata = ", ".join(f"{name}={text}" for name, text in (event.metadata or {}).items())
+    return own | {
+        "currency": event.currency,
+        "code": str(event.code or ""),
+        "reference": event.reference,
+        "metadata": metadata,
+    }
 
 
 def _total_tables(options: PayOptions, summary: Summary, title: str) -> Iterator[Table]:

@@ -9,6 +9,7 @@ each line and report.py writes down the rejected ones. `raftpay pay`, `raftpay a
 exported here.
 """
 
+from raftpay.payments.layout import Layout, read_profile
 from raftpay.payments.lines import Rejection
 from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.register import moment

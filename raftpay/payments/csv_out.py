@@ -10,12 +10,15 @@ import re
 from collections.abc import Iterable
 from typing import Final, TextIO
 
+# How a spreadsheet saves a number that it has rounded. `pay` takes that for damage, unless it is marked as text.
+SCIENTIFIC: Final = re.compile(r" *[0-9](?:[.,][0-9]+)?[Ee]\+[0-9]{2,3} *")
+
 _CONTROLS: Final = "\x00-\x1f\x7f-\x9f"
 # Unicode has pictures only for the first 33 control characters. The others follow the escape, as does a real picture.
 _ESCAPE: Final = "\u2426"
 _PICTURES: Final = "\u2400-\u2426"
 _SIGNS: Final = "=+\\-@\uff1d\uff0b\uff0d\uff20"
-_RISKY: Final = re.compile(rf"\A'*\s*[{_SIGNS}]|[{_CONTROLS}]|\A'.*[{_PICTURES}]", re.DOTALL)
+_RISKY: Final = re.compile(rf"\A'*\s*[{_SIGNS}]|[{_CONTROLS}]|\A'.*[{_PICTURES}]|\A'*{SCIENTIFIC.pattern}\Z", re.DOTALL)
 _HIDDEN: Final = re.compile(f"[{_CONTROLS}{_PICTURES}]")
 _SHOWN: Final = re.compile(f"{_ESCAPE}[0-9a-f]{{4}}|[\u2400-\u241f]")
 _NUMBER: Final = re.compile(r"-[0-9]+(\.[0-9]+)?")

@@ -24,7 +24,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def content_of(payment: Transfer | TransferRecord) -> bytes:
-    """Everything in a line except its id."""
+    """Everything in a line except its id and its metadata."""
     return _encode(
         (
             payment.debit_account,

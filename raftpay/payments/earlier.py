@@ -67,8 +67,9 @@ class Marks:
     def __init__(self) -> None:
         self._smallest: list[int] = []
 
-    def see(self, payment: Transfer) -> None:
-        number = int.from_bytes(blake2b(content_of(payment), digest_size=_MARK_BYTES).digest())
+    def see(self, content: bytes) -> None:
+        """content: of a payment, see `content_of`."""
+        number = int.from_bytes(blake2b(content, digest_size=_MARK_BYTES).digest())
         smallest = self._smallest
         if len(smallest) == MARKS_MAX and number >= smallest[-1]:
             return

@@ -5,15 +5,13 @@ It has the name and ISO 20022 code of the ledger's result if there is one. Check
 account exist, is there money) are up to the ledger.
 """
 
-import difflib
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
 
-from raftpay.errors import ConfigError
 from raftpay.ledger import (
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
@@ -28,6 +26,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
+from raftpay.ledger.metadata import is_metadata
 from raftpay.payments import money
 from raftpay.payments.teller import Strange
 
@@ -37,8 +36,11 @@ PaidId = Callable[[int, Transfer], str | None]
 MakeId = Callable[[Transfer], str]
 
 TIMEOUT_S_MAX: Final = 10 * 366 * 24 * 3600
+# A column metadata.order has the values of the key "order".
+METADATA: Final = "metadata."
 
 _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
+_ACCOUNTS: Final = re.compile(rf"{_ID.pattern} {_ID.pattern}")
 _CURRENCY: Final = re.compile(rf"[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}")
 _WORDS: Final = {"": False, "false": False, "no": False, "0": False, "true": True, "yes": True, "1": True}
 # What a file may set on an account. Chains and imported timestamps would not survive the split into batches.
@@ -143,10 +145,6 @@ class Form(Protocol):
         """The ledger's event for a line, given by column name. Raises LineError. Called once per line, in order."""
         ...
 
-    def admit(self, payment: Transfer, line: int) -> Transfer:
-        """As `event`, for a payment that its format has built and checked. If its id is empty, it gets one."""
-        ...
-
     def why(self, number: int) -> "Why":
         """What a result other than created and exists means for a line, and what to do."""
         ...
@@ -163,6 +161,7 @@ class PaymentForm:
     own_currencies: units unknown to ISO 4217 that are not typos; None if none is. exponents: as in PayOptions.
     paid_id: finds the id of a line that an earlier version of the file has paid.
     make_id: gives ids instead of `run`, also to lines whose id is empty. made_ids: lines so far that gave no id.
+    number: turns the number of a line into that in its id. Called once per line, in order.
     """
 
     run: str
@@ -170,6 +169,7 @@ class PaymentForm:
     paid_id: PaidId | None = None
     exponents: Mapping[str, int] = field(default_factory=dict)
     make_id: MakeId | None = None
+    number: Callable[[int], int] = int
     made_ids: int = 0
     noun: str = "payments"
     required: tuple[str, ...] = ("debit_account", "credit_account", "amount", "currency")
@@ -183,17 +183,18 @@ class PaymentForm:
         given_id = fields.get("id")
         if self.make_id and given_id is not None and not given_id.strip():
             given_id = None
-        payment_id = f"{self.run}:{line}" if given_id is None else given_id.strip()
+        payment_id = f"{self.run}:{self.number(line)}" if given_id is None else given_id.strip()
         if given_id is not None:
             check_id("id", payment_id, invalid.ID_INVALID)
-        check_id("debit_account", debit_account, invalid.DEBIT_ACCOUNT_ID_INVALID)
-        check_id("credit_account", credit_account, invalid.CREDIT_ACCOUNT_ID_INVALID)
+        if _ACCOUNTS.fullmatch(f"{debit_account} {credit_account}") is None:
+            check_id("debit_account", debit_account, invalid.DEBIT_ACCOUNT_ID_INVALID)
+            check_id("credit_account", credit_account, invalid.CREDIT_ACCOUNT_ID_INVALID)
         if debit_account == credit_account:
             refuse(invalid.ACCOUNTS_MUST_BE_DIFFERENT, f"debit_account and credit_account are both {debit_account!r}")
         currency = read_currency(fields["currency"], self.own_currencies)
         amount = read_amount(fields["amount"], currency, self.exponents, invalid.AMOUNT_INVALID)
-        flags, timeout_s = _pending(fields)
-        code = read_code(fields.get("code", ""), invalid.CODE_INVALID)
+        flags, timeout_s = _pending(fields) if fields.get("pending") or fields.get("timeout_s") else (0, 0)
+        code = read_code(fields["code"], invalid.CODE_INVALID) if "code" in fields else 0
         reference = check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID)
         payment = Transfer(
             id=payment_id,
@@ -205,16 +206,9 @@ class PaymentForm:
             reference=reference,
             currency=currency,
             timeout_s=timeout_s,
+            metadata=None if fields.keys() <= _PAYMENT_COLUMNS else _metadata(fields, invalid.METADATA_INVALID),
         )
-        return self._identified(payment, line, is_made=given_id is None)
-
-    def admit(self, payment: Transfer, line: int) -> Transfer:
-        if payment.id:
-            return self._identified(payment, line, is_made=False)
-        return self._identified(replace(payment, id=f"{self.run}:{line}"), line, is_made=True)
-
-    def _identified(self, payment: Transfer, line: int, *, is_made: bool) -> Transfer:
-        if is_made:
+        if given_id is None:
             self.made_ids += 1
             if self.make_id:
                 payment = replace(payment, id=self.make_id(payment))
@@ -239,6 +233,9 @@ class PaymentForm:
         return event.currency, event.amount or 0
 
 
+_PAYMENT_COLUMNS: Final = frozenset((*PaymentForm("").required, *PaymentForm("").optional))
+
+
 @dataclass(slots=True)
 class AccountForm:
     """A line is an account. It has its own id, so running the file again opens nothing twice."""
@@ -260,17 +257,19 @@ class AccountForm:
         limit = fields.get("overdraft_limit", "").strip()
         result = invalid.OVERDRAFT_LIMIT_INVALID
         limit_minor = read_amount(limit, currency, self.exponents, result, column="overdraft_limit") if limit else 0
+        flags = _account_flags(fields.get("flags", ""))
+        # A limit, also one of 0, means nothing without the flag. `account create --overdraft-limit` sets it too.
+        if limit and (limit_minor or not flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS):
+            flags |= AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS.value
         return Account(
             id=account_id,
             currency=currency,
             code=read_code(fields.get("code", ""), invalid.CODE_INVALID),
-            flags=_account_flags(fields.get("flags", "")),
+            flags=flags,
             reference=check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID),
             overdraft_limit=limit_minor,
+            metadata=_metadata(fields, invalid.METADATA_INVALID),
         )
-
-    def admit(self, payment: Transfer, line: int) -> Transfer:
-        raise ConfigError("this file has payments, not accounts: use `raftpay pay`")
 
     def why(self, number: int) -> "Why":
         result = _ACCOUNT_RESULTS[number]
@@ -289,6 +288,8 @@ def check_id(column: str, found: str, result: Result) -> None:
 
 def read_currency(text: str, own_currencies: Collection[str] | None) -> str:
     """own_currencies: as declared by the operator; any other that ISO 4217 does not know is a typo. None: any."""
+    if text in money.EXPONENTS:
+        return text
     currency = text.strip()
     if _CURRENCY.fullmatch(currency) is None:
         known = currency.upper() if currency.upper() in money.EXPONENTS else "EUR"
@@ -351,25 +352,13 @@ def _account_flags(text: str) -> int:
     return flags
 
 
-def read_header(form: Form, fields: Sequence[str], name: str, *, may_ignore_columns: bool) -> list[str | None]:
-    """The column name of each position, None for ignored ones. Raises ConfigError for an unusable header."""
-    known = (*form.required, *form.optional)
-    found = [text.strip().lower() for text in fields]
-    expected = f"expected {', '.join(form.required)}, optionally {', '.join(form.optional)}"
-    missing = [column for column in form.required if column not in found]
-    if missing:
-        separator = next((mark for mark in (";", "\t", "|") if mark in "".join(fields)), None)
-        hint = f" It seems to be separated by {separator!r}: separate by commas." if separator else ""
-        shown = ", ".join(text[:40] for text in found[:20])
-        message = f"{name}, line 1: the header lacks {', '.join(missing)}; it has {shown}; {expected}.{hint}"
-        raise ConfigError(message)
-    repeated = sorted({column for column in found if column in known and found.count(column) > 1})
-    if repeated:
-        raise ConfigError(f"{name}, line 1: the header has {', '.join(repeated)} more than once")
-    strange = [column for column in found if column not in known]
-    if strange and not may_ignore_columns:
-        close = difflib.get_close_matches(strange[0], known, n=1)
-        hint = f"did you mean {close[0]}? " if close else ""
-        message = f"the header has a column {strange[0][:40]!r} that means nothing here: {hint}{expected}"
-        raise ConfigError(f"{name}, line 1: {message}. To ignore such columns: --ignore-columns")
-    return [column if column in known else None for column in found]
+def is_metadata_column(name: str) -> bool:
+    return name.startswith(METADATA)
+
+
+def _metadata(fields: Mapping[str, str], result: Result) -> dict[str, str] | None:
+    """An empty cell is no pair."""
+    pairs = {name.removeprefix(METADATA): text for name, text in fields.items() if text and is_metadata_column(name)}
+    if not is_metadata(pairs):
+        refuse(result, result.sentence)
+    return pairs or None

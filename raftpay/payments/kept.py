@@ -7,9 +7,10 @@ disappear with the process, however it ends. Whatever must outlive it is in the 
 import contextlib
 import os
 import stat
+import sys
 import tempfile
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
 from typing import BinaryIO, Final, Self
@@ -20,6 +21,11 @@ from raftpay.errors import ConfigError
 from raftpay.ledger import Account, Transfer
 from raftpay.payments.lines import Batch, Rejection
 
+SIZE_BYTES_MAX: Final = 4 << 30
+# Of nothing but blanks and separators in a row. A sheet's million empty rows are less.
+BLANK_BYTES_MAX: Final = 32 << 20
+
+_BLANKS: Final = b" \t\r\n\0,;|"
 _PIECE_BYTES: Final = 1 << 20
 _LENGTH_BYTES: Final = 4
 _DIGEST_BYTES: Final = 16
@@ -38,33 +44,43 @@ _DECODERS: Final[dict[str, msgspec.msgpack.Decoder[_Kept]]] = {
 class Copy:
     """A file as it was when it was read. content: the digest of its bytes. lines, size: how many lines and bytes.
 
-    is_terminated: its last line ends with a line break.
+    is_pipe: it came from a stream. folder: where unnamed files go.
     """
 
     file: BinaryIO
     content: str
     lines: int
     size: int
-    is_terminated: bool
+    is_pipe: bool
+    folder: Path
+    _scratch: list[BinaryIO] = field(default_factory=list)
+
+    def scratch(self) -> BinaryIO:
+        """An empty temporary file, which is closed with the copy."""
+        self._scratch.append(_temporary(self.folder))
+        return self._scratch[-1]
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        _close(self.file)
+        for file in (self.file, *self._scratch):
+            _close(file)
 
 
 def copy_file(path: Path, folder: Path) -> Copy:
     """Read the whole file. folder: for the unnamed copy; if it is not writable, the system's temporary folder is used.
 
-    Raises ConfigError if the file cannot be read or is being written.
+    Raises ConfigError if the file cannot be read, is being written, or is beyond the limits.
     """
-    with _open_file(path) as source:
+    with _open_file(path) as source, contextlib.ExitStack() as unless_whole:
         before = os.fstat(source.fileno())
+        is_pipe = not stat.S_ISREG(before.st_mode)
         digest, lines, size, last = blake2b(digest_size=_DIGEST_BYTES), 0, 0, b"\n"
         copy = _temporary(folder)
+        unless_whole.callback(_close, copy)
         try:
-            while piece := source.read(_PIECE_BYTES):
+            for piece in _pieces(source, path, before.st_size):
                 copy.write(piece)
                 digest.update(piece)
                 lines += piece.count(b"\n")
@@ -72,25 +88,41 @@ def copy_file(path: Path, folder: Path) -> Copy:
                 last = piece[-1:]
             copy.seek(0)
         except OSError as error:
-            _close(copy)
             raise ConfigError(f"{path} cannot be copied to {folder}, and nothing was sent: {error.strerror}") from error
         after = os.fstat(source.fileno())
-        if (before.st_size, before.st_mtime_ns) != (after.st_size, after.st_mtime_ns) or size != after.st_size:
-            _close(copy)
+        if not is_pipe and (before.st_size, before.st_mtime_ns, size) != (
+            after.st_size,
+            after.st_mtime_ns,
+            after.st_size,
+        ):
             raise ConfigError(
                 f"{path} is being written to: run the command again when it is complete. Nothing was sent"
             )
-        return Copy(copy, digest.hexdigest(), lines + (last != b"\n"), size, last == b"\n")
+        unless_whole.pop_all()
+        return Copy(copy, digest.hexdigest(), lines + (last != b"\n"), size, is_pipe or str(path) == "-", folder)
+
+
+def _pieces(source: BinaryIO, path: Path, announced: int) -> Iterator[bytes]:
+    size = blank = 0
+    while piece := source.read(_PIECE_BYTES):
+        size += len(piece)
+        blank = 0 if piece.lstrip(_BLANKS) else blank + len(piece)
+        if max(size, announced) > SIZE_BYTES_MAX:
+            raise ConfigError(f"{path} has more than {SIZE_BYTES_MAX >> 30} GiB, and nothing was sent: split it")
+        if blank > BLANK_BYTES_MAX:
+            raise ConfigError(f"{path} has more than {BLANK_BYTES_MAX >> 20} MiB of blanks in a row: remove them")
+        yield piece
 
 
 def _open_file(path: Path) -> BinaryIO:
     try:
-        file = path.open("rb")
+        file = open(sys.stdin.fileno(), "rb", closefd=False) if str(path) == "-" else path.open("rb")  # noqa: SIM115 - returned
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from error
-    if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
+    mode = os.fstat(file.fileno()).st_mode
+    if not (stat.S_ISREG(mode) or stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)):
         file.close()
-        raise ConfigError(f"{path} is not a regular file: resuming requires reading it again")
+        raise ConfigError(f"{path} is not a regular file or a pipe")
     return file
 
 

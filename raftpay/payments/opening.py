@@ -6,25 +6,30 @@ half-written file, a file that is already paid, another version of a paid one.
 
 import asyncio
 import shlex
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
+
+import msgspec
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, OutcomeUnknown
 from raftpay.ledger import Transfer
 from raftpay.payments.adopting import Adoption, Read, Trace
 from raftpay.payments.choice import Choice, Version, choose
-from raftpay.payments.derived import DerivedIds
+from raftpay.payments.derived import DerivedIds, content_of
 from raftpay.payments.earlier import Difference, Earlier, Marks
 from raftpay.payments.formats.source import DuplicateError, Source
 from raftpay.payments.forms import AccountForm, Form, MakeId, PaidId, PaymentForm
+from raftpay.payments.identity import Fingerprint, Original
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.kept import Checked, Copy, copy_file
 from raftpay.payments.lines import Batch
 from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.register import Register, Run, moment, recorded_name
 from raftpay.payments.summary import Summary
+from raftpay.payments.zeros import check_zeros
 
 # How often another command may be first to start a version of the same file.
 _RACES_MAX: Final = 20
@@ -49,14 +54,20 @@ class Opened:
     is_resumed: bool = False
 
 
-def form_of(options: PayOptions, run: str = "", paid_id: PaidId | None = None, make_id: MakeId | None = None) -> Form:
+def form_of(
+    options: PayOptions,
+    run: str = "",
+    paid_id: PaidId | None = None,
+    make_id: MakeId | None = None,
+    number: Callable[[int], int] = int,
+) -> Form:
     own_currencies = None if options.is_lenient else {*options.own_currencies, *options.exponents}
     if options.noun is Noun.ACCOUNTS:
         return AccountForm(own_currencies, options.exponents)
     if options.is_lenient and not run:
         # The file is only checked, and its ids may be empty.
         make_id = DerivedIds("").id_of
-    return PaymentForm(run, own_currencies, paid_id, options.exponents, make_id)
+    return PaymentForm(run, own_currencies, paid_id, options.exponents, make_id, number)
 
 
 def copy_of(options: PayOptions) -> Copy:
@@ -123,7 +134,11 @@ class _Payments:
         self._run_name = recorded_name(options.run)
         self._on_notice = on_notice
         self._client = client
-        self._source = source
+        # The file as it is read today, and as it is read for the run at hand.
+        self._given = self._source = source
+        self._fingerprint = Fingerprint()
+        # The file that had the same payments first, if this one takes its place.
+        self._original: Original | None = None
         self._version = Version(source.name, source.content, source.lines, source.has_ids)
         self._marks = Marks()
         self._history: Sequence[Run] = ()
@@ -131,10 +146,14 @@ class _Payments:
         self._checked: list[Checked] = []
         # What earlier versions have paid, while the lines are compared with it.
         self._earlier: Earlier | None = None
-        self._register = Register(client, content=source.content, name=source.name)
-        self._adoption = Adoption(options, client, self._register, has_ids=source.has_ids)
+        self._use_register(source.content)
         # What release a4edf80 has paid of these lines, if a person has to say whether that was this file.
         self._doubt: Trace | None = None
+
+    def _use_register(self, content: str) -> None:
+        source, as_bytes = self._given, "" if self._original else self._given.copy.content
+        self._register = Register(self._client, content=content, name=source.name, as_bytes=as_bytes)
+        self._adoption = Adoption(self._options, self._client, self._register, has_ids=source.has_ids)
 
     async def open(self) -> Opened:
         opened: Opened | None = None
@@ -201,14 +220,18 @@ class _Payments:
                 return None
             raise
         checked = self._checked[-1]
+        is_whole = self._fingerprint.count > 0 and not checked.malformed
+        original = await self._register.original(self._fingerprint) if is_whole else None
+        if original and self._takes_place_of(original):
+            return None
         if checked.malformed or checked.made_ids or self._options.is_lenient:
-            read = self._read_leniently if checked.malformed else lambda: checked
+            read = self._read_leniently if checked.malformed or self._given.is_read_differently else lambda: checked
             if await self._adopts(choice, difference, read):
                 return None
         run, earlier = choice.run, choice.earlier
         like: Sequence[Run] = ()
         if not run.has_ids:
-            like = await self._register.runs_like(self._marks)
+            like = await self._register.runs_like([*self._marks, *self._marks_as_before()])
             other = choose(like, self._version, run_name=self._run_name)
             if other.run.begun_at:
                 # By another command, since the history was read.
@@ -229,10 +252,61 @@ class _Payments:
             self._check_answer(earlier, difference)
         else:
             self._check_new(repeats=bool(like))
-        if run.has_ids:
-            await self._register.note_ids(run, (event.id for batch in self._checked[-1] for event in batch.events))
-        begun = await self._register.begin(run)
+        begun = await self._record(run, is_original=is_whole and original is None)
         return Choice(begun, earlier) if begun else None
+
+    async def _record(self, run: Run, *, is_original: bool) -> Run | None:
+        """As `Register.begin`. is_original: no other file is known to have the same payments."""
+        checked = self._checked[-1]
+        if run.has_ids:
+            if not self._run_name:
+                await check_zeros(checked, self._client, str(self._options.path))
+            await self._register.note_ids(run, (event.id for batch in checked for event in batch.events))
+        notes = [(run.dialects_note, "")] if self._source is self._given else []
+        if is_original:
+            notes.append(await self._register.note_original(run, self._fingerprint))
+        return await self._register.begin(run, notes)
+
+    def _takes_place_of(self, original: Original) -> bool:
+        """A file whose own bytes have begun a run keeps the ids that it had there."""
+        known = {original.content, *(run.content for run in self._history)}
+        if self._original or self._version.content in known or self._options.is_lenient:
+            return False
+        self._original, self._given = original, self._source
+        self._version = replace(self._version, content=original.content, lines=original.lines)
+        self._use_register(original.content)
+        return True
+
+    async def _choose_reading(self, choice: Choice) -> None:
+        """What an earlier release began is read as it did, so that each line means what it meant then."""
+        self._source, before = self._given, self._given.as_before()
+        if before is None or self._original:
+            return
+        if choice.run.begun_at:
+            is_old = not await self._register.reads_dialects(choice.run)
+        else:
+            # Otherwise every line of a corrected version would seem altered.
+            is_old = (
+                bool(choice.earlier)
+                and not self._version.has_ids
+                and not await self._register.reads_dialects(choice.earlier[-1])
+                and self._is_read_differently()
+            )
+        if is_old:
+            self._source = before
+
+    def _is_read_differently(self) -> bool:
+        deque(self._given.read(form_of(self._options)), maxlen=0)
+        return self._given.is_read_differently
+
+    def _marks_as_before(self) -> Marks:
+        """Those that an earlier release would have recorded, if they are others."""
+        marks = Marks()
+        for batch in self._read_leniently() if self._given.is_read_differently else ():
+            for payment in batch.events:
+                assert isinstance(payment, Transfer)
+                marks.see(content_of(payment))
+        return marks
 
     async def _adopts(self, choice: Choice, difference: Difference, read: Read) -> bool:
         """If release a4edf80 began the file, record the run as its continuation. Raises ConfigError to ask a person."""
@@ -276,7 +350,7 @@ class _Payments:
     def _read_leniently(self) -> Iterator[Batch]:
         """The lines that release a4edf80 would have sent."""
         form = PaymentForm("", None, exponents=self._options.exponents, make_id=lambda _: "")
-        return self._source.batches(form)
+        return (self._given.as_before() or self._given).batches(form)
 
     def _check_new(self, *, repeats: bool) -> None:
         """Raises ConfigError if an option says what the payments are, and the register contradicts it.
@@ -309,6 +383,7 @@ class _Payments:
 
     async def _compare(self, choice: Choice, *, is_final: bool) -> Difference:
         """Check the lines. Those that earlier versions have paid get the ids with which they were paid."""
+        await self._choose_reading(choice)
         if not choice.earlier:
             await self._lines(choice.run)
             return Difference()
@@ -333,13 +408,22 @@ class _Payments:
     async def _lines(self, run: Run) -> Checked:
         name = self._adoption.name_of(run)
         make_id = None if name is None else DerivedIds(name).id_of
-        checked = await _check(self._source, form_of(self._options, run.prefix, self._paid_id, make_id))
+        self._fingerprint, shift = Fingerprint(), self._source.shift
+        numbers = self._original.numbers() if self._original else None
+        number = (lambda _: next(numbers)) if numbers else shift.__add__
+        checked = await _check(self._source, form_of(self._options, run.prefix, self._paid_id, make_id, number))
         self._checked.append(checked)
         return checked
 
     def _paid_id(self, line: int, payment: Transfer) -> str | None:
-        if not (self._version.has_ids or self._source.is_message):
-            self._marks.see(payment)
+        content = content_of(payment)
+        if self._version.has_ids:
+            content += msgspec.msgpack.encode(payment.id)
+        else:
+            self._marks.see(content)
+        if payment.metadata:
+            content += msgspec.msgpack.encode(payment.metadata, order="sorted")
+        self._fingerprint.see(line + self._source.shift, content)
         return self._earlier.take(line, payment) if self._earlier else None
 
     def _check_answer(self, earlier: Sequence[Run], difference: Difference) -> None:

@@ -10,6 +10,7 @@ from raftpay.errors import ConfigError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.payments import money
 from raftpay.payments.crew import WORKERS_MAX
+from raftpay.payments.layout import Layout
 
 BATCH_DEFAULT: Final = 1000
 PATIENCE_DEFAULT_S: Final = 60.0
@@ -25,7 +26,7 @@ class Noun(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class PayOptions:
-    """path: the CSV file. addresses, certificate: of the cluster, as in `raftpay.Client`.
+    """path: the file, or - for standard input. addresses, certificate: of the cluster, as in `raftpay.Client`.
     workers: processes; with one, lines take effect in the order of the file. batch: lines per request.
     deadline_s: for one attempt. patience_s: how long to continue without any answer.
     run: a name for payments that are new although the file, or its name, is known; "" for none.
@@ -37,7 +38,7 @@ class PayOptions:
     exponents: units of your own that have decimals, with their number, such as {"BTC": 8}.
     is_run_empty: `run` was given, as "". is_lenient: read the file as `raftpay.ops.pay` does. Both serve programs
         written for release a4edf80.
-    is_check: set by `check_file`, so that a format writes no answer.
+    layout: what a table does not show about itself, such as which column is which.
     """
 
     path: Path
@@ -58,7 +59,7 @@ class PayOptions:
     exponents: Mapping[str, int] = field(default_factory=dict, hash=False)
     is_run_empty: bool = False
     is_lenient: bool = False
-    is_check: bool = False
+    layout: Layout = field(default_factory=Layout, hash=False)
 
     @property
     def run_name(self) -> str:
@@ -67,11 +68,15 @@ class PayOptions:
 
     @property
     def report_path(self) -> Path:
-        name = self.path.stem if self.path.suffix.lower() == ".csv" else self.path.name
-        return self.report or self.path.with_name(name + ".rejected.csv")
+        is_stream = str(self.path) == "-" or str(self.path.parent) in ("/dev", "/dev/fd", "/proc/self/fd")
+        path = Path("stdin") if is_stream else self.path
+        return self.report or path.with_name(
+            (path.stem if path.suffix.lower() == ".csv" else path.name) + ".rejected.csv"
+        )
 
     def check(self) -> None:
         """Raises ConfigError for a value out of range."""
+        self.layout.check()
         if not 1 <= self.batch <= BATCH_EVENTS_MAX:
             raise ConfigError(f"batch is {self.batch}: expected 1 to {BATCH_EVENTS_MAX} lines")
         if not 1 <= self.workers <= WORKERS_MAX:

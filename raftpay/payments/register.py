@@ -13,6 +13,11 @@ The runs of one file are its history, named by the digest of its first version:
     ids:CONTENT:1, 2, 3 …       -> ID ID …       the ids that a file gives its payments, recorded before its run
     ids:CONTENT:ADOPTED:1, 2 …   -> ID ID …       the same for a run that was adopted, see adopting.py
     like:DAY:PAYMENT             -> HISTORY      a payment by which an altered copy is recognised, see Marks
+    file:PAYMENTS:same           -> CONTENT LINES JUMPS   the first file with exactly these payments, see identity.py
+    ids:CONTENT:at:PAYMENTS:1 …  -> N LINE …     on which lines it has them, if not on 2, 3, 4 …
+    file:HISTORY:N:dialects                      that run reads all dialects; without this, it reads as 0.2.0 did
+
+Nodes keep limited tokens from taking ids with these beginnings (service/own_accounts.py), so new records reuse them.
 
 A ledger accepts an id only once, so if two commands start different versions at the same time, one comes second and
 notices.
@@ -20,6 +25,7 @@ notices.
 
 import datetime
 import unicodedata
+from array import array
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -29,6 +35,7 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.errors import BooksRestored, ClientError, ConfigError, OutcomeUnknown, Rejected
 from raftpay.ledger import REFERENCE_LENGTH_MAX, Account, Transfer, TransferFlag, TransferRecord
+from raftpay.payments.identity import Fingerprint, Original
 from raftpay.payments.ids import digest
 
 FILES: Final = "raftpay:files"
@@ -102,6 +109,10 @@ class Run:
     def ids_prefix(self) -> str:
         """The start of the ids of the records that list its payments."""
         return f"ids:{self.content}:{self.adopted}" if self.adopted else f"ids:{self.content}"
+
+    @property
+    def dialects_note(self) -> str:
+        return f"file:{self.prefix}:dialects"
 
     @property
     def text(self) -> str:
@@ -188,12 +199,14 @@ class Register:
     """The records about one file. Raises OutcomeUnknown if no majority answers, ConfigError if requests are refused.
 
     content: the digest of its bytes. name: the file's, without its folder.
+    as_bytes: that digest alone, if options that change what the bytes mean are a part of `content`.
     """
 
-    def __init__(self, client: AsyncClient, *, content: str, name: str) -> None:
+    def __init__(self, client: AsyncClient, *, content: str, name: str, as_bytes: str = "") -> None:
         self._client = client
         # A Mac writes an umlaut as two characters.
-        self._pointers = ["file:" + content, "name:" + digest(unicodedata.normalize("NFC", name))]
+        files = dict.fromkeys(["file:" + content, "file:" + (as_bytes or content)])
+        self._pointers = [*files, "name:" + digest(unicodedata.normalize("NFC", name))]
         # Pointers that did not exist when they were looked up; the run that begins creates them for its history.
         self._missing: dict[str, None] = {}
         # Ledger time, once requested.
@@ -246,15 +259,16 @@ class Register:
                     return runs
                 runs.append(_run(history, number, begun, through, done))
 
-    async def begin(self, run: Run) -> Run | None:
+    async def begin(self, run: Run, notes: Sequence[tuple[str, str]] = ()) -> Run | None:
         """Record that the run begins. Returns it with its time, or None if another command was first.
 
-        Two commands that start the same file in the same way are one run.
+        Two commands that start the same file in the same way are one run. notes: ids and texts to record with it.
         """
         await self._open_accounts()
         # A chain, all or nothing: if a pointer exists by now, the run was chosen without knowing it. The results do not
         # matter; what counts is what is recorded afterwards.
         chain = [note(pointer, run.history, flags=TransferFlag.LINKED) for pointer in self._missing]
+        chain += [note(note_id, text, flags=TransferFlag.LINKED) for note_id, text in notes]
         await self._write([*chain, note(f"run:{run.history}:{run.number}", run.text)])
         runs = await self._runs_of(run.history)
         found = runs[run.number - 1] if len(runs) >= run.number else None
@@ -262,8 +276,34 @@ class Register:
 
     async def note_ids(self, run: Run, ids: Iterable[str]) -> None:
         """Record the ids that a file gives its payments, to compare a later version with them."""
+        await self._note_list(run.ids_prefix, ids)
+
+    async def original(self, payments: Fingerprint) -> Original | None:
+        """The first file that had these payments."""
+        (found,) = await self._look([f"file:{payments.digest}:same"])
+        if found is None:
+            return None
+        content, lines, has_jumps = found.reference.split(" ")
+        jumps = array("Q")
+        if has_jumps == "1":
+            async for some in self._list(f"ids:{content}:at:{payments.digest[:12]}"):
+                jumps.extend(map(int, some))
+        return Original(content, int(lines), jumps)
+
+    async def note_original(self, run: Run, payments: Fingerprint) -> tuple[str, str]:
+        """Prepare the run's file to be the first with these payments. Returns a note for `begin`."""
+        has_jumps = any(payments.jumps) and not run.has_ids
+        if has_jumps:
+            await self._note_list(f"ids:{run.content}:at:{payments.digest[:12]}", map(str, payments.jumps))
+        return f"file:{payments.digest}:same", f"{run.content} {run.lines} {has_jumps:d}"
+
+    async def reads_dialects(self, run: Run) -> bool:
+        """False for a run that an earlier release began, and for those that continue it."""
+        return (await self._look([run.dialects_note]))[0] is not None
+
+    async def _note_list(self, prefix: str, items: Iterable[str]) -> None:
         await self._open_accounts()
-        notes = (note(f"{run.ids_prefix}:{number}", text) for number, text in enumerate(_packed(ids), 1))
+        notes = (note(f"{prefix}:{number}", text) for number, text in enumerate(_packed(items), 1))
         while some := list(islice(notes, ASKED_AT_A_TIME)):
             await self._write(some)
 
@@ -274,8 +314,12 @@ class Register:
             while some := list(islice(computed, ASKED_AT_A_TIME)):
                 yield some
             return
+        async for some in self._list(run.ids_prefix):
+            yield some
+
+    async def _list(self, prefix: str) -> AsyncIterator[list[str]]:
         for first in count(1, _RUNS_ASKED):
-            found = await self._look([f"{run.ids_prefix}:{number}" for number in range(first, first + _RUNS_ASKED)])
+            found = await self._look([f"{prefix}:{number}" for number in range(first, first + _RUNS_ASKED)])
             given = (each for record in found if record is not None for each in record.reference.split(" "))
             while some := list(islice(given, ASKED_AT_A_TIME)):
                 yield some

@@ -15,6 +15,7 @@ from typing import Final, TextIO
 
 from raftpay.errors import ConfigError
 from raftpay.ledger import CreateTransferResult
+from raftpay.payments import csv_out
 from raftpay.payments.lines import Rejection
 
 COLUMNS: Final = ("line", "id", "result", "iso_reason", "reason")
@@ -65,7 +66,7 @@ class Report:
             return
         try:
             file = self._file or self._open()
-            csv.writer(file).writerows(row._replace(iso_reason=row.iso_reason or "") for row in rows)
+            csv_out.Writer(file).writerows(row._replace(iso_reason=row.iso_reason or "") for row in rows)
             file.flush()
         except OSError as error:
             self.trouble = f"{self.partial_path} cannot be written: {error.strerror}"
@@ -76,7 +77,7 @@ class Report:
         _cut_torn_line(self.partial_path)
         self._file = self.partial_path.open("a", encoding="utf-8", newline="")
         if self._file.tell() == 0:
-            csv.writer(self._file).writerow(COLUMNS)
+            csv_out.Writer(self._file).writerow(COLUMNS)
             self._file.flush()
         self._start = self._file.tell()
         return self._file
@@ -135,7 +136,8 @@ class Report:
                 for row in rows:
                     # The last line may be truncated if a run was killed.
                     if len(row) == len(COLUMNS) and len(self._earlier) < EARLIER_MAX and row[2] != _FAILED_BEFORE:
-                        self._earlier[row[1]] = Rejection(0, row[1], row[2], row[3] or None, row[4])
+                        _, given_id, result, iso_reason, reason = map(csv_out.plain, row)
+                        self._earlier[given_id] = Rejection(0, given_id, result, iso_reason or None, reason)
 
 
 def _cut_torn_line(path: Path) -> None:

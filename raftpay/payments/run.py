@@ -10,7 +10,6 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from types import FrameType
 from typing import Final
 
@@ -42,12 +41,13 @@ def check_file(options: PayOptions) -> Summary:
     summary, form, seen = Summary(), form_of(options), SeenIds()
     with copy_of(options) as copy:
         report = Report(options.report) if options.report else None
-        source = source_of(copy, replace(options, is_check=True))
+        source = source_of(copy, options)
         summary.understood = source.understood
         for batch in source.batches(form):
             if source.has_ids and options.noun is Noun.PAYMENTS:
                 seen.add(event.id for event in batch.events)
             summary.created += len(batch.events)
+            summary.note_first(batch)
             summary.count_rejections(batch.rejections)
             summary.count_totals(form, batch.events)
             if report is not None:

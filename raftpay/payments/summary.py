@@ -8,10 +8,11 @@ from typing import Final
 
 from raftpay.ledger import Account, Transfer
 from raftpay.payments.forms import Form
-from raftpay.payments.lines import Rejection
+from raftpay.payments.lines import Batch, Rejection
 
 # Rejections kept in a summary; the report has all of them.
 FIRST_REJECTIONS_MAX: Final = 20
+FIRST_EVENTS_MAX: Final = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,7 @@ class Summary:
         otherwise 0; both are 0 for accounts. file: its name then. has_ids: the file gives its payments ids.
     is_repeat: every line had been answered before this run, which made no payment.
     report: where the rejected lines are, if there are any. report_trouble: why some are missing there, or "".
+    first_events: of a check, the first lines and what they were read as.
     made_ids: lines that gave no id. is_adopted: release a4edf80 began the file, so it was paid before begun_at.
     understood: how the file was read. answer: where the answer to a message was written.
     """
@@ -85,6 +87,7 @@ class Summary:
     is_adopted: bool = False
     understood: list[str] = field(default_factory=list)
     answer: Path | None = None
+    first_events: list[tuple[int, Transfer | Account]] = field(default_factory=list)
 
     @property
     def lines(self) -> int:
@@ -94,6 +97,10 @@ class Summary:
     def rate(self) -> float:
         """Lines answered per second."""
         return self.lines / self.seconds if self.seconds > 0 else 0.0
+
+    def note_first(self, batch: Batch) -> None:
+        room = FIRST_EVENTS_MAX - len(self.first_events)
+        self.first_events.extend(zip(batch.lines[:room], batch.events[:room], strict=True))
 
     def count_rejections(self, rejections: Sequence[Rejection]) -> None:
         self.rejected += len(rejections)

@@ -5,7 +5,6 @@ person has to decide, each with the command that does it. Nothing that is missin
 that moved no money in the end, and mistakes that the restore was meant to undo.
 """
 
-import csv
 import os
 import shlex
 from collections.abc import Iterator, Sequence
@@ -16,7 +15,7 @@ from typing import Final, Self, TextIO
 
 from raftpay.errors import ConfigError, StorageError
 from raftpay.ledger import ACTS, Ledger, TransferFlag, TransferRecord
-from raftpay.payments import moment, money
+from raftpay.payments import csv_out, moment, money
 from raftpay.payments.export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
 from raftpay.recovery.comparing import (
     NOT_AS_BEFORE,
@@ -215,8 +214,8 @@ class _Table:
         with self._told():
             if self._file is None:
                 self._file = self._partial.open("w", encoding="utf-8", newline="")
-                csv.writer(self._file).writerow(self._columns)
-            csv.writer(self._file).writerow(line)
+                csv_out.Writer(self._file).writerow(self._columns)
+            csv_out.Writer(self._file).writerow(line)
         self.count += 1
         self._currencies[currency] = None
 

@@ -1,7 +1,8 @@
 """The judge of `raftpay pay`: a payer who follows what it prints to the letter, and a count of what the payees have.
 
-A story is drawn from a seed. There is one file, which lives for some months: it grows, is sorted, saved by an editor,
-renamed, cut off, corrected. The ledger refuses payments for reasons that go away. Requests and answers are lost, or
+A story is drawn from a seed. There is one file, which lives for some months: it grows, is sorted, saved in another
+dialect or as a workbook, renamed, cut off, corrected.
+The ledger refuses payments for reasons that go away. Requests and answers are lost, or
 arrive when everybody has gone; workers die, commands are interrupted, two run at once, and the payer forgets the flags
 that he gave, or gives those of last month. He knows one thing that no program can: which payments he means.
 
@@ -32,6 +33,7 @@ from raftpay.errors import RaftpayError
 from raftpay.ledger import Account, AccountFlag, Command, CreateAccounts, CreateTransfers, Request, Transfer
 from raftpay.payments import PayOptions, pay_file
 from raftpay_cli.root import run
+from tests.payments.dialects import joined, workbook
 from tests.payments.scripted_node import Fate, ScriptedNode
 from tests.payments.thread_worker import ThreadWorker, workers_on_threads
 
@@ -96,6 +98,8 @@ class Story:
     month: int = 0
     has_ids: bool = False
     path: Path = field(init=False)
+    # Rows above the header, as the file was last saved.
+    titles: int = 0
     # As typed, with their values.
     flags: dict[str, str] = field(default_factory=dict)
     month_began: datetime = field(default_factory=lambda: datetime.now(UTC))
@@ -164,9 +168,15 @@ class Story:
         rows = [HEADER, *(line.cells() for line in self.file)]
         if self.has_ids:
             rows = [[name, *row] for name, row in zip(["id", *(line.id for line in self.file)], rows, strict=True)]
-        end = "\r\n" if self.dice.random() < 0.1 else "\n"
-        quote = '"' if self.dice.random() < 0.1 else ""
-        self.path.write_bytes("".join(",".join(quote + cell + quote for cell in row) + end for row in rows).encode())
+        chance, self.titles = self.dice.random(), self.dice.choice([0, 0, 0, 2])
+        rows = [["Salaries"], []][: self.titles] + rows
+        if chance < 0.03:
+            self.path.write_bytes(workbook(rows))
+        elif chance < 0.3:
+            rows = [[cell.replace(".", ",") for cell in row] for row in rows]
+            self.path.write_bytes(joined(self.dice, rows, ";", "\r\n").encode(self.dice.choice(["cp1252", "utf-16"])))
+        else:
+            self.path.write_bytes(joined(self.dice, rows, ",", "\n").encode())
 
     def meddle(self) -> None:
         """What happens to files between two commands."""
@@ -355,8 +365,9 @@ class Story:
                         line.forms.append(reference)
             self.write()
             return
-        # Only lines that are not paid as they stand may be others in disguise. The header is line 1.
-        unpaid = [self.file[int(number) - 2] for number in re.findall(r"line (\d+), (?:not paid|altered):", told.text)]
+        # Only lines that are not paid as they stand may be others in disguise.
+        numbers = re.findall(r"line (\d+), (?:not paid|altered):", told.text)
+        unpaid = [self.file[int(number) - 2 - self.titles] for number in numbers]
         changed = list[Line]()
         for payer, payee, amount, reference in paid:
             wanted = [payer, payee, amount, "EUR"]

@@ -11,6 +11,7 @@ import unicodedata
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from hashlib import blake2b
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -34,6 +35,7 @@ from raftpay.payments.register import Register, Run, note
 from raftpay.service.own_accounts import complaint_about
 from raftpay.service.requests import check_create_transfers
 from raftpay_cli.root import run
+from tests.payments.dialects import workbook
 from tests.payments.scripted_node import Fate, ScriptedNode
 from tests.payments.thread_worker import workers_on_threads
 
@@ -303,18 +305,12 @@ def test_a_retry_of_unknown_outcome_is_repeated_safely(office: Office, fate: Fat
 REFERENCE = HEADER + "firm,ann,100,EUR,{}\nfirm,bob,7,EUR,x\n"
 ALTERED = {
     "sorted": (SALARIES, HEADER + "firm,bob,1000,EUR,salary\nfirm,ann,1000,EUR,salary\n"),
-    "a spreadsheet": (
-        SALARIES,
-        '\ufeff"amount","debit_account","credit_account","currency","reference"\r\n'
-        '"1000.00","firm","ann","EUR","salary"\r\n"1000.00","firm","bob","EUR","salary"\r\n',
-    ),
     "a trimmed space": (REFERENCE.format("invoice 1 "), REFERENCE.format("invoice 1")),
     "lost zeros": (REFERENCE.format("000123"), REFERENCE.format("123")),
     "a typo": (REFERENCE.format("invioce"), REFERENCE.format("invoice")),
     "another form of ü": (REFERENCE.format("Müller"), REFERENCE.format(unicodedata.normalize("NFD", "Müller"))),
     "line ends in a field": (REFERENCE.format('"a\nb"'), REFERENCE.format('"a\nb"').replace("\n", "\r\n")),
     "another amount": (SALARIES, SALARIES.replace("1000", "1001", 1)),
-    "a new column": (SALARIES, SALARIES.replace("\n", ",\n").replace("reference,", "reference,code")),
     "new ids": (SALARIES, "id," + SALARIES.replace("firm,ann", "n1,firm,ann").replace("firm,bob", "n2,firm,bob")),
 }
 
@@ -329,6 +325,73 @@ def test_an_altered_file_pays_nobody_by_itself(office: Office, before: str, afte
     assert asked == 2
     assert "is another version of" in office.said
     assert office.has("ann", "bob") == paid
+
+
+SAVED_AGAIN = {
+    "a spreadsheet": '\ufeff"amount","debit_account","credit_account","currency"\r\n"10.00","firm","ann","EUR"\r\n'
+    '"10.00","firm","ann","EUR"\r\n"5.00","poor","cho","EUR"\r\n',
+    "titles and gaps": "Wages\n\nFrom;To;Betrag\nfirm;ann;10,00 €\n\nfirm;ann;10 €\npoor;cho;5 €\nSumme;;25,00\n",
+    "no header": "firm\tann\t10\nfirm\tann\t10\npoor\tcho\t5\n",
+    "a workbook": [["debit_account", "credit_account", "amount", "currency"], [], *[["firm", "ann", 10, "EUR"]] * 2,
+                   ["poor", "cho", 5, "EUR"]],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(("first", "second"), list(pairwise([*SAVED_AGAIN, "a spreadsheet"])))
+def test_the_same_payments_saved_another_way_are_the_same_file(office: Office, first: str, second: str) -> None:
+    def pay(name: str, *flags: str) -> int:
+        saved, office.path = SAVED_AGAIN[name], office.path.with_name(name)
+        office.path.write_bytes(saved.encode() if isinstance(saved, str) else workbook(saved))
+        layout = "--map debit_account=1 --map credit_account=2 --map amount=3 --set currency=EUR"
+        return office.pay(None, *flags, *(layout.split() if name == "no header" else ()))
+
+    codes = [pay(first)]
+    office.fund()
+    office.node.ahead_ns = 30 * DAY_NS
+    codes.append(pay(second))
+    before_retry = office.has("ann", "cho")
+    codes += [pay(second, "--retry-refused"), pay(first, "--retry-refused"), pay(second)]
+
+    assert codes == [1, 1, 0, 6, 6]
+    assert (before_retry, office.has("ann", "cho")) == ([20, 0], [20, 5])
+
+
+def test_the_same_bytes_with_other_options_are_another_version(office: Office) -> None:
+    text, given = "Who,Gross,Net,No\nann,12.00,10.00,n1\n", ["--set", "debit_account=firm", "--set", "currency=EUR"]
+    profile = office.path.with_name("wages.toml")
+    profile.write_text('map = {credit_account = "Who", amount = "Net"}\n')
+    given += ["--profile", str(profile)]
+
+    codes = [office.pay(text, *given), office.pay(None, *given, "--map", "amount=3")]
+    codes += [office.pay(None, *given, "--map", other) for other in ("amount=Gross", "id=No")]
+
+    assert codes == [0, 6, 2, 2]
+    assert office.has("ann") == [10]
+
+
+def test_ids_that_have_lost_their_zeros_pay_nobody_twice(office: Office) -> None:
+    office.pay("id," + HEADER + "000101,firm,ann,5,EUR,\n")
+    office.path = office.path.with_name("saved.csv")
+
+    assert office.pay("id," + HEADER + "101,firm,ann,5,EUR,\n") == 2
+    assert "the same payment was made with the id 000101" in office.said
+    assert office.pay("id," + HEADER + "101,firm,ann,6,EUR,\n") == 0
+
+
+def test_a_pipe_that_broke_off_is_known_when_it_comes_whole(office: Office) -> None:
+    def pipe(text: str, *flags: str) -> int:
+        reading, writing = os.pipe()
+        with open(reading, "rb"):
+            with open(writing, "w") as end:
+                end.write(text)
+            return office.run(["pay", f"/dev/fd/{reading}", "--report", str(office.path), *flags])
+
+    whole = SALARIES + "".join(f"firm,cho,1,EUR,{number}\n" for number in range(500))
+    codes = [pipe(SALARIES), pipe(whole)]
+    codes += [pipe(whole, *office.answer()), pipe(whole), pipe(HEADER + "firm,bob,7,EUR,other\n")]
+
+    assert codes == [0, 2, 0, 6, 0]
+    assert office.has("ann", "bob", "cho") == [1000, 1007, 500]
 
 
 def test_an_altered_line_beside_a_new_one_is_for_a_person_to_tell(office: Office) -> None:

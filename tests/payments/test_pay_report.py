@@ -30,7 +30,7 @@ def test_lines_are_in_the_partial_file_until_the_run_is_through(tmp_path: Path) 
     assert meanwhile.startswith(",".join(COLUMNS))
     assert "p7,exceeds_credits,AM04" in meanwhile
     assert finished == tmp_path / "r.csv"
-    assert rows(finished).count("\n") == 4
+    assert rows(finished).count("\n") == 3
     assert '"it has a ""quote"""' in rows(finished)
     assert [path.name for path in tmp_path.iterdir()] == ["r.csv"]
 

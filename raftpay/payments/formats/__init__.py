@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from raftpay.payments.formats.source import Source
-from raftpay.payments.formats.table import Table
+from raftpay.payments.formats.table import open_text
+from raftpay.payments.formats.workbook import is_workbook, open_workbook
 from raftpay.payments.kept import Copy
 from raftpay.payments.options import PayOptions
 
@@ -22,7 +23,10 @@ class Format(NamedTuple):
 
 
 # The first that recognises a file reads it.
-FORMATS: Final = (Format(lambda _: True, Table),)
+FORMATS: Final = (
+    Format(is_workbook, open_workbook),
+    Format(lambda _: True, open_text),
+)
 
 
 def source_of(copy: Copy, options: PayOptions) -> Source:
@@ -30,4 +34,5 @@ def source_of(copy: Copy, options: PayOptions) -> Source:
     copy.file.seek(0)
     head = copy.file.read(HEAD_BYTES)
     copy.file.seek(0)
-    return next(each for each in FORMATS if each.recognises(head)).open(copy, options)
+    source = next(each for each in FORMATS if each.recognises(head)).open(copy, options)
+    return (options.is_lenient and source.as_before()) or source

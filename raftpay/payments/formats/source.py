@@ -54,10 +54,14 @@ class Source(ABC):
         compared with other files. Lines that it rejects do not stop the others, and a later run may pay them. A payment
         that another message made under the same id counts as paid. Only a message is answered.
     understood: how it was read, in a few phrases for people.
+    shift: added to the number of a line to make its id, for a file that has a payment on line 1.
+    is_read_differently: `as_before` may find other text in a line. Known only after a `read`.
     """
 
     has_ids = False
     is_message = False
+    shift = 0
+    is_read_differently = False
 
     def __init__(self, copy: Copy, options: PayOptions) -> None:
         self.copy = copy
@@ -71,6 +75,10 @@ class Source(ABC):
     @abstractmethod
     def read(self, form: Form) -> Iterator[Line]:
         """All lines in order, from the start, in little memory. Each event comes from `form.event` or `form.admit`."""
+
+    def as_before(self) -> "Source | None":
+        """The file as the releases up to 0.2.0 read it, which knew one dialect of CSV; None if they could not."""
+        return None
 
     def position(self) -> int:
         """How many bytes of the file `read` has consumed, for the progress bar."""

@@ -1,56 +1,347 @@
-"""A table: a header, and a line for each payment or account."""
+"""A table as people save it: a header, and a row for each payment or account.
 
-from collections.abc import Iterator
+Its conventions are decided from the whole file. Each row is then put into the documented form, which forms.py judges.
+Whatever could change an amount or lose a payment makes the line malformed, or refuses the file.
+"""
+
+import copy as copying
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from decimal import Decimal
+from itertools import dropwhile
+from typing import Final
 
 from raftpay.errors import ConfigError
-from raftpay.payments.formats.records import Record, Records
+from raftpay.payments import csv_out, money, written
+from raftpay.payments.formats.amounts import Amounts
+from raftpay.payments.formats.columns import MINOR, Columns, check_header, find_header, lacking
+from raftpay.payments.formats.encodings import encoding_of
+from raftpay.payments.formats.headers import key
+from raftpay.payments.formats.records import Record, Text
 from raftpay.payments.formats.source import Source
-from raftpay.payments.forms import AccountForm, Form, LineError, PaymentForm, malformed, read_header
+from raftpay.payments.formats.survey import Survey
+from raftpay.payments.forms import Form, LineError, is_metadata_column, malformed
+from raftpay.payments.ids import digest
 from raftpay.payments.kept import Copy
 from raftpay.payments.lines import Line, Rejection
-from raftpay.payments.options import Noun, PayOptions
+from raftpay.payments.options import PayOptions
+
+_SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
+_IDS: Final = ("id", "debit_account", "credit_account")
+_SETTINGS: Final = frozenset(("code", "pending", "timeout_s", "flags", "overdraft_limit"))
+_IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}( [A-Z0-9]{4}){2,7}( [A-Z0-9]{1,3})?|[0-9]{4}( [0-9]{4}){3}( [0-9]{1,3})?")
+_TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')
+# Only a row with one of these needs a look at each of its cells.
+_SUSPECT: Final = re.compile(r"""['"\r\n]|[Ee]\+""").search
+_CENTS: Final = re.compile(r"[0-9]+\.[0-9][0-9]").fullmatch
+
+
+def open_text(copy: Copy, options: PayOptions) -> "Table":
+    """Raises ConfigError."""
+    encoding = options.layout.encoding or encoding_of(copy.file, str(options.path))
+    return Table(copy, options, [Text(copy.file, str(options.path), encoding, each) for each in _SEPARATORS])
 
 
 class Table(Source):
-    def __init__(self, copy: Copy, options: PayOptions) -> None:
+    """tables: the ways in which the file may be split into rows. The one with the best header is taken."""
+
+    def __init__(self, copy: Copy, options: PayOptions, tables: Sequence[Iterable[Record]]) -> None:
         super().__init__(copy, options)
-        name, form = str(options.path), AccountForm() if options.noun is Noun.ACCOUNTS else PaymentForm("")
-        header = next(Records(copy.file, name), None)
-        if header is None:
-            columns = ",".join(form.required)
-            raise ConfigError(
-                f"{name} is empty: expected a header line like {columns}, and a line for each of the {form.noun}"
-            )
-        if header.problem:
-            raise ConfigError(f"{name}, line {header.line}, the header: {header.problem}")
-        if not (copy.is_terminated or options.is_lenient):
-            raise ConfigError(
-                f"{name} may be truncated: line {copy.lines} has no line break at its end. If the file is complete, "
-                "add one. Nothing was sent"
-            )
-        self._columns = read_header(form, header.fields, name, may_ignore_columns=options.may_ignore_columns)
-        self.has_ids = "id" in self._columns
-        self._nameless = [place for place, name in enumerate(header.fields) if not name.strip()]
+        columns = self._columns = find_header(tables, options)
+        check_header(columns, options)
+        self._text = columns.rows if isinstance(columns.rows, Text) else None
+        self._is_plain = False
+        self._line = 0
+        survey = self._survey = Survey(columns, self._rows())
+        self._amounts = Amounts(columns, survey, options, self._text.separator if self._text else "")
+        if columns.missing and not (survey.has_units or len(written.currencies_of(columns.unit)) == 1 or self._is_yuan):
+            raise lacking(columns, options)
+        place = columns.places.get("id")
+        if place is not None and not survey.has_ids and key(columns.names[place]) != "id":
+            del columns.places["id"]
+        self.has_ids = "id" in columns.places
+        self.shift = int(columns.line == 0)
+        self.lines = max(copy.lines if self._text else 0, survey.last.line) + self.shift
+        if options.layout.meaning:
+            self.content = digest(copy.content + options.layout.meaning)
+        self.is_read_differently = bool(options.layout.meaning) or any(map(is_metadata_column, columns.places))
+        if copy.is_pipe:
+            # A stream has no name. One that was cut off, or has grown, is known by its first line.
+            self.name = "pipe-" + digest(ascii(next(self._rows(), survey.last).fields))[:8]
+        self._check_titles()
+        self._check_end()
+        self._check_units()
+        self.understood = [*self._described(), *self._checked_totals()]
+
+    @property
+    def _is_yuan(self) -> bool:
+        return self._columns.unit == "元" and any("额" in name or "资" in name for name in self._columns.names)
+
+    def as_before(self) -> Source | None:
+        columns, text = self._columns, self._text
+        if not (text and text.separator == "," and columns.is_documented and not columns.titles):
+            return None
+        known = (*columns.form.required, *columns.form.optional)
+        places = {name: place for place, each in enumerate(columns.names) if (name := each.strip().lower()) in known}
+        if ("id" in places) != self.has_ids or text.encoding.upper().startswith(("UTF-16", "UTF-32")):
+            return None
+        before = copying.copy(self)
+        before._is_plain, before._text = True, Text(text.file, text.name, is_plain=True)
+        before._columns = Columns(before._text, columns.form, columns.line, columns.names, places=places)
+        return before
+
+    def position(self) -> int:
+        return super().position() if self._text else self.copy.size * self._line // max(self.lines, 1)
+
+    def _rows(self) -> Iterator[Record]:
+        return dropwhile(lambda record: record.line <= self._columns.line, self._columns.rows)
 
     def read(self, form: Form) -> Iterator[Line]:
-        self.copy.file.seek(0)
-        records = Records(self.copy.file, self.name)
-        next(records)
-        return (self._line(record, form) for record in records)
+        aside = {} if self._is_plain else self._survey.aside
+        columns = self._columns
+        places, width, amount = list(columns.places.items()), len(columns.names), columns.amount
+        nameless = [place for place, name in enumerate(columns.names) if not name.strip()]
+        nameless = [place for place in nameless if place not in columns.places.values()]
+        is_plain = self._amounts.is_plain and not (columns.values or "source_currency" in columns.places)
+        for line, cells, problem, _ in self._rows():
+            if line in aside:
+                continue
+            fields: dict[str, str] = {}
+            self._line = line
+            try:
+                if problem or len(cells) != width or nameless:
+                    cells = self._fitted(cells, problem, nameless)
+                fields = {name: cells[place] for name, place in places}
+                if _SUSPECT("".join(cells)):
+                    self._undress(fields, cells)
+                # The documented form, in a currency with cents, is by far the most frequent.
+                if not (is_plain and _CENTS(fields.get(amount, "")) and self._is_documented(fields)):
+                    self._normalise(fields, cells)
+                yield line, form.event(fields, line)
+            except LineError as error:
+                given_id = fields.get("id", "").strip()[:64]
+                yield line, Rejection(line, given_id, error.result, error.iso_reason, error.reason)
+        self.is_read_differently |= self._text is not None and self._text.has_padded_quotes
 
-    def _line(self, record: Record, form: Form) -> Line:
-        fields: dict[str, str] = {}
+    @staticmethod
+    def _is_documented(fields: dict[str, str]) -> bool:
+        is_spaced = " " in fields.get("debit_account", " ") or " " in fields.get("credit_account", " ")
+        return money.EXPONENTS.get(fields.get("currency", "")) == 2 and not is_spaced
+
+    def _fitted(self, cells: list[str], problem: str, nameless: list[int]) -> list[str]:
+        """The row with as many cells as the header. Empty ones at its end may be left off, or added."""
+        if problem:
+            raise malformed(problem)
+        columns, width = self._columns, len(self._columns.names)
+        omitted = {name for name, place in columns.places.items() if place >= len(cells)}
+        is_short = bool(omitted & {*columns.form.required, "id", MINOR}) and columns.line > 0
+        # The cell that is missing may be an earlier one, and a hold would become a payment.
+        is_short |= bool(omitted & {"pending", "flags", "overdraft_limit"}) and self._is_misplaced(cells[-1])
+        # A stray separator may have pushed text into the optional columns after it.
+        is_pushed = len(cells) > width and len(self._survey.widths) > 1 and bool(columns.places.keys() & _SETTINGS)
+        if is_short or is_pushed or "".join(cells[width:]).strip() or (self._is_plain and len(cells) != width):
+            mark = self._text.separator if self._text else ","
+            hint = f": put a field that has {'a comma' if mark == ',' else repr(mark)} in double quotes"
+            raise malformed(f"it has {len(cells)} fields, the header has {width}{hint if len(cells) > width else ''}")
+        cells = cells + [""] * (width - len(cells))
+        if stray := next((text for place in nameless if (text := cells[place].strip())), ""):
+            raise malformed(f"{stray[:40]!r} is in a column without a name: put a field that has a comma in quotes")
+        return cells
+
+    def _is_misplaced(self, cell: str) -> bool:
+        is_limit = "overdraft_limit" in self._columns.places and written.split(cell) is not None
+        return is_limit or cell.strip().lower() in ("true", "yes", "1", "closed") or "_must_not_" in cell
+
+    def _undress(self, fields: dict[str, str], cells: list[str]) -> None:
+        """Take off the marks that keep a cell text in a spreadsheet, and notice what one has damaged."""
+        for cell in cells:
+            if self._text and re.search("[\r\n]", cell) and self._has_payment(cell, self._text.separator):
+                raise malformed(
+                    'a quote (") opens here and closes on a later line, so that a whole line has become part of one '
+                    "field. If the quotes are ditto marks, write the text out"
+                )
+        for name, cell in fields.items():
+            if (name in _IDS or name == "reference") and csv_out.SCIENTIFIC.fullmatch(cell.strip()):
+                raise malformed(
+                    f"{name} is {cell.strip()}: a spreadsheet has rounded a long number. Export the file again with "
+                    "this column as text"
+                )
+            if not self._is_plain and cell.startswith(("'", '="')):
+                formula = _TEXT_FORMULA.fullmatch(cell)
+                fields[name] = formula[1] if formula else csv_out.plain(cell)
+                self.is_read_differently |= fields[name] != cell
+
+    def _has_payment(self, cell: str, separator: str) -> bool:
+        places, pieces = self._columns.places, re.split(f"[\r\n{separator}]", cell)
+        needed = sum(name in places for name in (*self._columns.form.required, MINOR))
+        has_amount = "credit_account" not in places or any(map(written.split, pieces))
+        has_currency = "currency" not in places or any(
+            written.currencies_of(piece) or piece.strip() in (*self.options.own_currencies, *self.options.exponents)
+            for piece in pieces
+        )
+        return cell.count(separator) >= needed and has_amount and has_currency
+
+    def _normalise(self, fields: dict[str, str], cells: list[str]) -> None:
+        """Put the fields into the documented form."""
+        columns = self._columns
+        cell = fields.get(columns.amount, "")
+        if not self._is_plain:
+            self._tidy(fields, cell)
+        place, currency = columns.places.get(columns.amount, len(cells)) + 1, fields["currency"].strip()
         try:
-            if record.problem:
-                raise malformed(record.problem)
-            if len(record.fields) != len(self._columns):
-                found, expected = len(record.fields), len(self._columns)
-                hint = ": put a field that has a comma in double quotes" if found > expected else ""
-                raise malformed(f"it has {found} fields, the header has {expected}{hint}")
-            if stray := next((text for place in self._nameless if (text := record.fields[place].strip())), ""):
-                raise malformed(f"{stray[:40]!r} is in a column without a name: put a field that has a comma in quotes")
-            fields = {name: text for name, text in zip(self._columns, record.fields, strict=True) if name}
-            return record.line, form.event(fields, record.line)
-        except LineError as error:
-            given_id = fields.get("id", "").strip()[:64]
-            return record.line, Rejection(record.line, given_id, error.result, error.iso_reason, error.reason)
+            if place < len(cells):
+                beside = next((name for name, at in columns.places.items() if at == place), "")
+                self._amounts.check_whole(cell.strip(), cells[place], beside, currency)
+            if cell.strip() and not self._is_plain:
+                cell = self._amounts.plain(cell, currency)
+        except money.AmountError as error:
+            result = "overdraft_limit_invalid" if columns.amount == "overdraft_limit" else "amount_invalid"
+            raise LineError(result, "AM12", f"{columns.amount}: {error}") from error
+        fields["amount" if columns.amount == MINOR else columns.amount] = cell
+
+    def _tidy(self, fields: dict[str, str], amount: str) -> None:
+        # Where the other cells have a space after the separator, that before a reference is no part of it either.
+        reference = fields.get("reference", "")
+        if reference.startswith(" ") and any(fields.get(name, "").startswith(" ") for name in ("currency", *_IDS)):
+            fields["reference"], self.is_read_differently = reference.strip(), True
+        for name in _IDS:
+            if _IBAN.fullmatch(fields.get(name, "").strip()):
+                fields[name] = fields[name].replace(" ", "")
+        if "currency" in fields:
+            fields["currency"] = written.currency_code(fields["currency"])
+        for name, given in self._columns.values.items():
+            value = written.currency_code(given) if name == "currency" else given
+            if fields.get(name, "").strip() not in ("", value):
+                raise malformed(f"{name} is {fields[name].strip()[:64]!r}, but --set says {value!r}")
+            fields[name] = value
+        if "currency" not in fields:
+            found = written.split(amount)
+            unit = self._columns.unit or (found.unit if found else "")
+            fields["currency"] = "CNY" if self._is_yuan else written.currency_code(unit.lower())
+            if fields["currency"] not in money.EXPONENTS:
+                raise malformed(f"{amount[:40]!r} does not say which currency it is in: give --set currency=CODE")
+        source = written.currency_code(fields.get("source_currency", ""))
+        if source not in ("", fields["currency"]):
+            raise malformed(f"it asks for an exchange from {source[:12]} to {fields['currency'][:12]}: pay makes none")
+
+    def _check_titles(self) -> None:
+        """A file that was sorted with its header has payments above it."""
+        places = self._columns.places
+        needed = [place for name, place in places.items() if name in (*self._columns.form.required, MINOR)]
+        telling = places.get(self._columns.amount if "credit_account" in places else "currency", 0)
+        for line, cells, problem, _ in self._columns.titles:
+            is_filled = all(place < len(cells) and cells[place].strip() for place in needed)
+            is_data = is_filled and (written.split(cells[telling]) or written.currencies_of(cells[telling]))
+            if problem or (is_data and not any(cell.strip().endswith(":") for cell in cells)):
+                raise ConfigError(
+                    f"{self.options.path}, line {line} is above the header (line {self._columns.line}), and "
+                    f"{problem or 'looks like a line of the table: move it below, or remove it'}"
+                )
+
+    def _check_end(self) -> None:
+        """A last line without a line break may be the part of an upload that has arrived."""
+        line, cells, _, tail = self._survey.last
+        if not tail or self.options.layout.complete or self.options.is_lenient or self._survey.aside.get(line):
+            return
+        columns = self._columns
+        name = next((name for name, place in columns.places.items() if place == len(cells) - 1), "")
+        last = cells[-1].strip()
+        is_whole = (
+            tail == '"'
+            or not name
+            or (name == "currency" and last.upper() in money.EXPONENTS)
+            or (name == "pending" and last.lower() in ("true", "false", "yes", "no"))
+            or (name == "amount" and self._has_all_decimals(cells))
+        )
+        if (
+            not is_whole
+            or len(cells) < min(len(columns.names), max(self._survey.widths, default=0))
+            or (len(cells) <= max(columns.places.values()) and columns.line > 0)
+        ):
+            raise ConfigError(
+                f"{self.options.path} may be truncated: line {line} has no line break at its end, and its last field "
+                "may be cut short. If the file is complete, add one or give --complete. Nothing was sent"
+            )
+
+    def _has_all_decimals(self, cells: list[str]) -> bool:
+        """Whether the last cell ends like 12.34, in a file whose other amounts show that this is the decimal mark."""
+        mark, place = self._amounts.mark, self._columns.places.get("currency")
+        currency = self._columns.values.get("currency", "") if place is None else "".join(cells[place : place + 1])
+        is_cents = self._amounts.places(written.currency_code(currency)) == 2 and self._survey.marks[mark] > 1
+        return is_cents and re.search(rf"[{mark}][0-9]{{2}}$", cells[-1].strip()) is not None
+
+    def _check_units(self) -> None:
+        columns, layout = self._columns, self.options.layout
+        is_stripe = (
+            "credit_account" in columns.places and key(columns.names[columns.places["credit_account"]]) == "destination"
+        )
+        if is_stripe and not (self._survey.has_fractions or layout.decimal or columns.amount in (MINOR, *layout.map)):
+            name = columns.names[columns.places["amount"]].strip()
+            raise ConfigError(
+                f"{self.options.path} has Stripe's columns and only whole amounts, which may be cents. If they are: "
+                f"--map {MINOR}={name}. If 12 means 12.00: --map amount={name}"
+            )
+
+    def _checked_totals(self) -> list[str]:
+        """Raises ConfigError if a totals row is neither the sum of all lines above it, nor of those since the last."""
+        totals = {line: cell for line, cell in self._survey.aside.items() if cell is not None}
+        if not totals:
+            return []
+        columns, is_complete = self._columns, True
+        # By currency, and under "" for all.
+        overall: dict[str, Decimal] = {}
+        section: dict[str, Decimal] = {}
+        for line, cells, _, _ in self._rows():
+            fields = {name: cells[place] for name, place in columns.places.items() if place < len(cells)}
+            currency = written.currency_code(fields.get("currency") or columns.values.get("currency", ""))
+            if line in totals:
+                named = [each for each in re.findall(r"\b[A-Z]{3}\b", " ".join(cells).upper()) if each in overall]
+                unit = named[0] if named else ""
+                self._check_total(
+                    line, totals[line], overall.get(unit, Decimal()), section.pop(unit, None), is_complete
+                )
+            elif line not in self._survey.aside:
+                value = self._value(fields.get(columns.amount, ""), currency)
+                is_complete &= value is not None
+                for sums in (overall, section):
+                    for unit in {"", currency}:
+                        sums[unit] = sums.get(unit, Decimal()) + (value or 0)
+        return [f"the total in line {', '.join(map(str, list(totals)[:5]))} agrees"] if is_complete else []
+
+    def _value(self, cell: str, currency: str) -> Decimal | None:
+        found = written.split(cell)
+        try:
+            return None if found is None else Decimal(found.readings[self._amounts.mark_of(cell, found, currency)])
+        except money.AmountError:
+            return None
+
+    def _check_total(self, line: int, cell: str, overall: Decimal, section: Decimal | None, is_complete: bool) -> None:
+        found = written.split(cell)
+        assert found is not None
+        mark = "." if type(cell) is not str else self._amounts.mark
+        said = [found.readings[mark]] if mark in found.readings else found.readings.values()
+        # A sum that a program made of floats has noise in its last digits.
+        sums = [each for each in (overall, section) if each is not None]
+        if is_complete and not any(abs(Decimal(one) - each) <= each / 10**15 for one in said for each in sums):
+            raise ConfigError(
+                f"{self.options.path}, line {line}: the total is {cell.strip()}, but the lines above it add up to "
+                f"{overall}. Nothing was sent. A line may be missing or altered: correct it, or the total"
+            )
+
+    def _described(self) -> Iterator[str]:
+        columns, text = self._columns, self._text
+        if text:
+            yield f"{text.encoding}, separated by {_SEPARATORS[text.separator]}"
+        if self._amounts.mark:
+            yield f"decimal {written.MARKS[self._amounts.mark]}"
+        if columns.titles or not columns.line:
+            yield f"header in line {columns.line}" if columns.line else "no header"
+        for name, place in columns.places.items():
+            if key(columns.names[place]) != key(name):
+                yield f"{name} from {columns.names[place].strip()!r}"
+        for name, value in columns.values.items():
+            yield f"{name} is {value!r}"
+        if columns.unused and columns.line:
+            yield f"ignored: {', '.join(repr(name[:40]) for name in columns.unused[:20])}"
+        if notes := [str(line) for line, cell in self._survey.aside.items() if cell is None]:
+            yield f"skipped as a note or header: line {', '.join(notes[:5])}{' and more' if len(notes) > 5 else ''}"

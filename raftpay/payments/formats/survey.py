@@ -1,0 +1,121 @@
+"""One pass over a whole table before any line is interpreted: how it writes amounts, and which rows are no payments."""
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from raftpay.payments import money, written
+from raftpay.payments.formats.columns import Columns
+from raftpay.payments.formats.records import Record
+
+# More totals rows and notes than this are left to be malformed lines.
+_ASIDE_MAX: Final = 10_000
+_CENTS: Final = re.compile(r"[0-9]+\.[0-9]{1,2}").fullmatch
+_TOTAL: Final = re.compile(
+    r"(?:(?:grand |sub-?)?totals?|totale|totaal|sum|suma|somme|(?:gesamt|zwischen|end)?summe|gesamt(?:betrag)?"
+    r"|insgesamt|итого)(?:[ :(].*)?|[合总小共] *计.*|[合總]計.*",
+    re.IGNORECASE,
+).fullmatch
+_LIKE_DATA: Final = re.compile(r"[;|\t]|[0-9][.,][0-9]{2}(?![0-9.])|[A-Z]{3}\b.*[0-9]|[0-9] *[A-Z]{3}\b")
+# What follows the comma of an amount that was typed without quotes.
+REST_OF_AMOUNT: Final = re.compile(r"[0-9]{1,2}|[0-9]{3}(\.[0-9]+)?").fullmatch
+
+
+class Number(str):
+    """A cell of a workbook that holds a number. Its decimal mark is a point, whatever is shown."""
+
+    __slots__ = ()
+
+
+class Survey:
+    """marks: decimal mark -> how many amounts can be read only with it.
+
+    has_thousandths: one of them has three decimals.
+    aside: line -> the amount of a totals row, or None for a row that says nothing: a note, or the header again.
+    widths: the numbers of fields that rows have. last: the last row.
+    has_numbers_beside: the column after the amount has numbers that cannot be a part of it.
+    has_fractions, has_units, has_ids: some amount has decimals; a currency sign; some line has an id.
+    """
+
+    def __init__(self, columns: Columns, rows: Iterable[Record]) -> None:
+        self._columns = columns
+        self.marks = Counter[str]()
+        self.aside: dict[int, str | None] = {}
+        self.widths = set[int]()
+        self.last = Record(0, [])
+        self.has_thousandths = self.has_numbers_beside = self.has_fractions = False
+        self.has_units = self.has_ids = False
+        # Rows that are set aside only if no payment follows.
+        self._trailing: dict[int, str | None] = {}
+        self._read(rows)
+        self.aside |= self._trailing
+
+    def _read(self, rows: Iterable[Record]) -> None:
+        places, cents = self._columns.places, 0
+        amount, given_id = places.get(self._columns.amount), places.get("id")
+        parties = [places[name] for name in ("debit_account", "credit_account") if name in places]
+        one, other = (parties[0], parties[-1]) if parties else (places["id"], places["id"])
+        width, is_paired = max(one, other, amount or 0) + 1, one != other
+        for record in rows:
+            self.last, fields = record, record.fields
+            # The common row comes first: both accounts are there, and its amount is like 12.34.
+            is_common = is_paired and len(fields) >= width and fields[one].strip() and fields[other].strip()
+            if is_common and _CENTS(fields[amount or 0]) and type(fields[amount or 0]) is str:
+                cents += 1
+            elif record.problem or self._is_aside(record, is_payment=bool(is_common)):
+                continue
+            elif amount is not None and amount < len(fields):
+                self._see(fields[amount])
+            if self._trailing:
+                self._trailing.clear()
+            self.widths.add(len(fields))
+            if given_id is not None and not self.has_ids:
+                self.has_ids = given_id < len(fields) and bool(fields[given_id].strip())
+            if amount is not None and amount + 1 < len(fields) and fields[amount + 1].isdigit():
+                self.has_numbers_beside |= not (fields[amount].isdigit() and REST_OF_AMOUNT(fields[amount + 1]))
+        self.marks += Counter({".": cents})
+        self.has_fractions |= cents > 0
+
+    def _see(self, cell: str) -> None:
+        found = written.split(cell)
+        if found is None:
+            return
+        self.has_units |= bool(found.unit)
+        self.has_fractions |= any("." in reading for reading in found.readings.values())
+        if len(found.readings) == 1 and not isinstance(cell, Number):
+            ((mark, reading),) = found.readings.items()
+            self.marks[mark] += 1
+            self.has_thousandths |= len(reading.partition(".")[2]) == 3
+
+    def _is_aside(self, record: Record, *, is_payment: bool) -> bool:
+        columns, cells = self._columns, [cell.strip() for cell in record.fields]
+        if len(self.aside) + len(self._trailing) >= _ASIDE_MAX:
+            return False
+        if cells[0].lstrip("\ufeff") == columns.names[0].strip() and record.fields[1:] == columns.names[1:]:
+            self.aside[record.line] = None
+            return True
+        if is_payment:
+            return False
+        filled = [cell for cell in cells if cell]
+        if len(filled) == 1 and " " in filled[0] and not (_LIKE_DATA.search(filled[0]) or written.split(filled[0])):
+            (self.aside if filled[0].startswith("#") else self._trailing)[record.line] = None
+            return True
+        return "credit_account" in columns.places and self._is_total(record, cells)
+
+    def _is_total(self, record: Record, cells: list[str]) -> bool:
+        places = self._columns.places
+        place, payee = places[self._columns.amount], places["credit_account"]
+        # With a payee, "Total" elsewhere is a reference or a name.
+        labels = cells[payee : payee + 1] if payee < len(cells) and cells[payee] else cells
+        if any(map(_TOTAL, labels)):
+            numbers = [cell for cell in record.fields if written.split(cell)]
+            own = [cell for cell in record.fields[place : place + 1] if cell in numbers]
+            if own or len(numbers) == 1:
+                self.aside[record.line] = (own or numbers)[0]
+                return True
+        others = [cell for at, cell in enumerate(cells) if cell and at != place and cell.upper() not in money.EXPONENTS]
+        if not others and self.widths and place < len(cells) and written.split(cells[place]):
+            self._trailing[record.line] = record.fields[place]
+            return True
+        return False

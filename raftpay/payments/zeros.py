@@ -1,0 +1,45 @@
+"""Notices a paid file whose ids have lost their leading zeros in a spreadsheet: 101 would pay 000101 again."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError
+from raftpay.ledger import Transfer
+from raftpay.payments.lines import Batch
+from raftpay.payments.register import before_payments, moment
+
+# So many lines are tried, from all parts of the file, each with every width up to this.
+_LINES_MAX: Final = 100
+_WIDTH_MAX: Final = 24
+
+
+async def check_zeros(batches: Iterable[Batch], client: AsyncClient, name: str) -> None:
+    """Raises ConfigError if a line was paid under an id that differs from its own only in leading zeros."""
+    sample, step, count = list[tuple[int, Transfer]](), 1, 0
+    for batch in batches:
+        for line, payment in zip(batch.lines, batch.events, strict=True):
+            if payment.id.isdigit() and isinstance(payment, Transfer):
+                if count % step == 0:
+                    sample.append((line, payment))
+                if len(sample) > _LINES_MAX:
+                    sample, step = sample[::2], 2 * step
+                count += 1
+    others = [
+        (line, payment, other)
+        for line, payment in sample
+        for width in range(len(payment.id.lstrip("0")) or 1, _WIDTH_MAX + 1)
+        if (other := payment.id.lstrip("0").zfill(width)) != payment.id
+    ]
+    if not others:
+        return
+    with before_payments():
+        found = await client.lookup_transfers([other for _, _, other in others])
+    for (line, payment, other), paid in zip(others, found, strict=True):
+        said = (payment.debit_account, payment.credit_account, payment.amount)
+        if paid is not None and (paid.debit_account, paid.credit_account, paid.amount) == said:
+            raise ConfigError(
+                f"{name}, line {line} has the id {payment.id}, and the same payment was made with the id {other} at "
+                f"{moment(paid.timestamp)}. A spreadsheet may have changed the leading zeros. Nothing was sent. Use "
+                "the file with its original ids. Only if all of these are new payments: --run NAME pays them"
+            )
