@@ -1,5 +1,7 @@
 """`raftpay history ACCOUNT`: every transfer of an account with the balance after it."""
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final
 
 import click
@@ -7,17 +9,20 @@ import msgspec
 from rich.table import Table
 
 from raftpay.client import Client
+from raftpay.ledger import QUERY_LIMIT_MAX
 from raftpay.ledger.records import AccountQuery, AccountRecord, BalanceRecord, Page, TransferRecord
 from raftpay.ledger.types import TransferFlag
 from raftpay.payments import money
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import balance, collect, flag_names, not_found, open_client, record_value
-from raftpay_cli.output import emit, say, second, table
+from raftpay_cli.output import emit, emit_csv, format_option, moment, say, second, table
 from raftpay_cli.periods import period, period_options
 from raftpay_cli.settings import Settings
 
 HISTORY_LIMIT: Final = 50
+_CSV_COLUMNS: Final = ("time", "transfer", "with", "kind", "out", "in", "balance", "reference", "currency")
+_MORE: Final = "There are more than {}: narrow it down with --from, --to, --code, --direction, or raise --limit."
 
 # A change of an account: the balances after it, and its transfer. That is None if a pending one expired; or, with
 # --local, if the node restarted between two answers and does not have it again yet.
@@ -31,8 +36,9 @@ Line = tuple[BalanceRecord, TransferRecord | None]
 @click.option("--direction", type=click.Choice(["debit", "credit"]), help="Only money going out, or coming in.")
 @click.option("--oldest-first", is_flag=True, help="Show the oldest transfers first.")
 @click.option(
-    "--limit", type=click.IntRange(1), default=HISTORY_LIMIT, show_default=True, help="Show at most this many."
+    "--limit", type=click.IntRange(1), help=f"Show at most this many.  [default: {HISTORY_LIMIT}; all in CSV]"
 )
+@format_option
 @pass_settings
 def history(
     settings: Settings,
@@ -42,9 +48,12 @@ def history(
     code: int | None,
     direction: str | None,
     oldest_first: bool,
-    limit: int,
+    limit: int | None,
+    is_csv: bool,
 ) -> int:
     """Show the transfers of ACCOUNT, each with the balance after it."""
+    if is_csv and settings.is_json:
+        raise click.UsageError("--json and --format csv cannot be combined")
     asked = period(begin, end)
     query = AccountQuery(
         account_id,
@@ -58,6 +67,14 @@ def history(
         record = client.lookup_accounts([account_id])[0]
         if record is None:
             return not_found("account", account_id, settings)
+        if is_csv:
+            rest = _all_lines(client, query)
+            rows = ([moment(line[0].timestamp), *_cells(record, line), record.currency] for line in islice(rest, limit))
+            emit_csv(_CSV_COLUMNS, rows)
+            if next(rest, None):
+                say(_MORE.format(limit))
+            return ExitCode.OK
+        limit = limit or HISTORY_LIMIT
         lines, has_more = collect(
             lambda wanted, cursor: _page(client, msgspec.structs.replace(query, limit=wanted, cursor=cursor)), limit
         )
@@ -65,8 +82,18 @@ def history(
     value = {"account": account_id, "lines": [_line_value(line) for line in lines], "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_table(account, lines)])
     if has_more:
-        say(f"There are more than {limit}: narrow it down with --from, --to, --code, --direction, or raise --limit.")
+        say(_MORE.format(limit))
     return ExitCode.OK
+
+
+def _all_lines(client: Client, query: AccountQuery) -> Iterator[Line]:
+    cursor = ""
+    while True:
+        page = _page(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX, cursor=cursor))
+        yield from page.items
+        if not page.cursor:
+            return
+        cursor = page.cursor
 
 
 def _page(client: Client, query: AccountQuery) -> Page[Line]:
@@ -87,25 +114,22 @@ def _line_value(line: Line) -> dict[str, Any]:  # Any: what json carries
 def _table(account: AccountRecord, lines: list[Line]) -> Table:
     numbers = ["out", "in", "balance"]
     shown = table("time (UTC)", "transfer", "with", "kind", *numbers, "reference", right=numbers, whole=["time (UTC)"])
-    for change, transfer in lines:
-        after = money.format(balance(change), account.currency)
-        if transfer is None:
-            kind = "not known" if change.transfer_id else "expired"
-            shown.add_row(second(change.timestamp), change.transfer_id or "-", "-", kind, "", "", after, "")
-            continue
-        is_out = transfer.debit_account == account.id
-        amount = money.format(transfer.amount, account.currency)
-        shown.add_row(
-            second(change.timestamp),
-            transfer.id,
-            transfer.credit_account if is_out else transfer.debit_account,
-            _kind(transfer),
-            amount if is_out else "",
-            "" if is_out else amount,
-            after,
-            transfer.reference,
-        )
+    for line in lines:
+        shown.add_row(second(line[0].timestamp), *_cells(account, line, nothing="-"))
     return shown
+
+
+def _cells(account: AccountRecord, line: Line, *, nothing: str = "") -> list[str]:
+    """Those from the transfer to its reference."""
+    change, transfer = line
+    after = money.format(balance(change), account.currency)
+    if transfer is None:
+        kind = "not known" if change.transfer_id else "expired"
+        return [change.transfer_id or nothing, nothing, kind, "", "", after, ""]
+    amount = money.format(transfer.amount, account.currency)
+    if transfer.debit_account == account.id:
+        return [transfer.id, transfer.credit_account, _kind(transfer), amount, "", after, transfer.reference]
+    return [transfer.id, transfer.debit_account, _kind(transfer), "", amount, after, transfer.reference]
 
 
 def _kind(transfer: TransferRecord) -> str:

@@ -7,6 +7,7 @@ before it prints. Only command modules import this, because rich is slow to load
 """
 
 import datetime
+import io
 import json
 import re
 import sys
@@ -20,6 +21,7 @@ from rich.console import Console, JustifyMethod
 from rich.table import Column, Table
 from rich.text import Text
 
+from raftpay.payments import csv_out
 from raftpay_cli.streams import printable
 
 WIDTH_WITHOUT_TERMINAL: Final = 500
@@ -128,6 +130,28 @@ def json_text(value: Any, *, indent: int | None = None) -> str:
 
 def _json_escape(found: re.Match[str]) -> str:
     return found[0] if printable(found[0]) == found[0] else json.dumps(found[0])[1:-1]
+
+
+def format_option(function: Callable[..., int]) -> Callable[..., int]:
+    """--format, for a command that can print CSV. The command gets it as `is_csv`."""
+    return click.option(
+        "--format",
+        "is_csv",
+        type=click.Choice(["text", "csv"], case_sensitive=False),
+        default="text",
+        show_default=True,
+        callback=lambda _context, _option, name: name == "csv",
+        help="In CSV, text that a spreadsheet would run as a formula starts with an apostrophe.",
+    )(function)
+
+
+def emit_csv(columns: Iterable[str], rows: Iterable[Iterable[object]]) -> None:
+    """Print a result on stdout as CSV in UTF-8, row by row."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")
+    writer = csv_out.Writer(sys.stdout)
+    writer.writerow(columns)
+    writer.writerows(rows)
 
 
 def table(*columns: str, right: Iterable[str] = (), whole: Iterable[str] = (), title: str | None = None) -> SafeTable:

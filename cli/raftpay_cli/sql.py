@@ -10,14 +10,14 @@ from typing import Any, Final
 import click
 from rich.table import Table
 
-from raftpay.archive.sql import ask
+from raftpay.archive.sql import Answer, ask
 from raftpay.errors import QueryError
 from raftpay.operations import NodeStatus
 from raftpay.ops.archives import KnownHistory, data_directory, known_history, sealed_history
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import emit, moment, say, table
+from raftpay_cli.output import emit, emit_csv, format_option, json_text, moment, say, table
 from raftpay_cli.settings import Settings
 
 # Laying out a table takes 20 KB and some milliseconds a row, on a machine where a node runs.
@@ -40,14 +40,15 @@ _TABLE_ROWS_MAX: Final = 1_000
     is_flag=True,
     help="Only sealed rows: faster on large ledgers, but recent transfers are missing.",
 )
+@format_option
 @pass_settings
-def sql(settings: Settings, query: str, node: str | None, data: Path | None, sealed: bool) -> int:
+def sql(settings: Settings, query: str, node: str | None, data: Path | None, sealed: bool, is_csv: bool) -> int:
     """Query the history of a node in SQL (DuckDB's). Reads the node's files, whether or not it runs.
 
     The views are transfers, postings (each transfer once for each of its accounts), accounts (with their balances),
     failed and segments. They have everything that was committed when the command started; stderr says how far they
     reach, and what is missing. A query can change nothing and read no other files. A table has at most 1,000 rows;
-    for more, use --json.
+    for more, use --format csv or --json.
 
     Amounts are integers in minor units. `amount` includes holds; to add up money, use `moved` in transfers, or `change`
     in postings, which is positive if the account was credited and negative if it was debited.
@@ -58,26 +59,42 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
     raftpay sql "DESCRIBE transfers"
     raftpay sql "SELECT account, sum(change) AS balance FROM postings GROUP BY account"
     """
+    if is_csv and settings.is_json:
+        raise click.UsageError("--json and --format csv cannot be combined")
     leader, is_as_it_lies = None, sealed or data is not None
     if data is None:
         view = settings.view(timeout_s=TIMEOUT_S)
         data, leader = data_directory(view, settings.data_directories(), node), view.leader
     history = sealed_history(data) if sealed else known_history(data, None if leader is None else leader.commit_index)
     answer = ask(data.resolve(), history.manifests, query, history.recent)
-    rows = list(answer.rows if settings.is_json else islice(answer.rows, _TABLE_ROWS_MAX + 1))
-    if not settings.is_json and len(rows) > _TABLE_ROWS_MAX:
-        raise QueryError(
-            f"the answer has more rows than a table can show, {_TABLE_ROWS_MAX:,}: aggregate them, add a LIMIT, or "
-            "use --json"
-        )
-    names = answer.columns
-    value = [{name: _json_value(cell) for name, cell in zip(names, row, strict=True)} for row in rows]
-    emit(value, is_json=settings.is_json, table=lambda: [_table(names, rows)])
+    if is_csv:
+        emit_csv(answer.columns, (map(_csv_value, row) for row in answer.rows))
+    else:
+        _show(answer, is_json=settings.is_json)
     say(_reach(data, history))
     doubt = "" if sealed else _doubt(history, leader)
     if doubt:
         say(doubt)
     return ExitCode.INCOMPLETE if doubt and not is_as_it_lies else ExitCode.OK
+
+
+def _show(answer: Answer, *, is_json: bool) -> None:
+    rows = list(answer.rows if is_json else islice(answer.rows, _TABLE_ROWS_MAX + 1))
+    if not is_json and len(rows) > _TABLE_ROWS_MAX:
+        raise QueryError(
+            f"the answer has more rows than a table can show, {_TABLE_ROWS_MAX:,}: aggregate them, add a LIMIT, or "
+            "use --json or --format csv"
+        )
+    names = answer.columns
+    value = [{name: _json_value(cell) for name, cell in zip(names, row, strict=True)} for row in rows]
+    emit(value, is_json=is_json, table=lambda: [_table(names, rows)])
+
+
+def _csv_value(cell: object) -> object:
+    if isinstance(cell, decimal.Decimal):
+        return f"{cell:f}"
+    value = _json_value(cell)
+    return json_text(value) if isinstance(value, bool | list | dict) else value
 
 
 # Any: whatever an SQL column can have and JSON can represent.

@@ -173,3 +173,12 @@ def test_an_answer_too_long_for_a_table_is_refused_and_given_as_json(directories
     assert (too_long.exit_code, too_long.stdout) == (ExitCode.USAGE, "")
     assert "add a LIMIT, or use --json" in too_long.stderr
     assert len(json.loads(document.stdout)) == 1_001
+    assert len(rows(1_001, "--format", "csv").stdout.splitlines()) == 1_002
+
+
+def test_an_answer_as_csv_keeps_numbers_numbers_and_text_text(directories: dict[str, Path]) -> None:
+    query = """SELECT -1.50 AS "=a", '@b' AS b, NULL AS c, true AS d"""
+
+    done = CliRunner().invoke(root, ["sql", query, "--data", str(directories["n1"]), "--format", "csv"])
+
+    assert done.stdout.splitlines() == ["'=a,b,c,d", "-1.50,'@b,,true"]
