@@ -258,7 +258,7 @@ def load(path: Path | str) -> ClusterConfig:
     """
     path = Path(path).absolute()
     try:
-        text = path.read_text(encoding="utf-8")
+        text = path.read_text(encoding="utf-8-sig")
     except OSError as error:
         raise ConfigError(
             f"{path}: cannot be read ({error.strerror}); create one with `raftpay up`, or copy cluster.example.toml"

@@ -16,6 +16,18 @@ _FORM: Final = re.compile(
     r"(?: ?(?P<utc>[Zz]|UTC)| ?(?P<offset>[+-]\d\d(?::?[0-5]\d)?)| (?P<zone>[A-Za-z]+(?:/[A-Za-z_-]+)+))?",
     re.ASCII,
 )
+_MONTHS: Final = "january february march april may june july august september october november december".split()  # noqa: SIM905 - one line
+# Other ways to write a date. With slashes or dashes, the day or the month may come first.
+_DATES: Final = tuple(
+    re.compile(rf"{form}(?=$|[ ,Tt])", re.ASCII)
+    for form in (
+        r"(?P<y>\d{4})[-/.年](?P<m>\d\d?)[-/.月](?P<d>\d\d?)日?",
+        r"(?P<d>\d\d?)\. ?(?P<m>\d\d?)\. ?(?P<y>\d{4})",
+        r"(?P<d>\d\d?)(?P<either>[-/])(?P<m>\d\d?)(?P=either)(?P<y>\d{4})",
+        r"(?P<d>\d\d?)\.?[ -](?P<m>[A-Za-z]{3,9})\.?[ -](?P<y>\d{4})",
+        r"(?P<m>[A-Za-z]{3,9})\.? (?P<d>\d\d?),? (?P<y>\d{4})",
+    )
+)
 _EXAMPLES: Final = "2026-01-31, 2026-01-31T12:00:00 (UTC), 2026-01-31T12:00:00+01:00 or '2026-01-31 12:00 Europe/Paris'"
 
 
@@ -27,11 +39,11 @@ class Time(NamedTuple):
 
 
 def parse_time(text: str) -> Time:
-    """Reads an ISO 8601 date, with or without a time of day and a zone. Without a zone it is UTC.
+    """Reads a date, as in ISO 8601 or like 31.01.2026, with or without a time of day and a zone. The default is UTC.
 
     Raises ValueError, with a message for the person who typed it.
     """
-    found = _FORM.fullmatch(text.strip())
+    found = _FORM.fullmatch(_as_iso(text.strip()))
     # ISO 8601 allows fractions of hours and minutes, but 12.30 is more likely meant as 12:30.
     if found is None or (found["fraction"] and len(found["clock"].replace(":", "")) < len("hhmmss")):
         raise ValueError(f"{text!r} is not a date or time such as {_EXAMPLES}")
@@ -45,6 +57,24 @@ def parse_time(text: str) -> Time:
         return Time(_midnight(day, zone), _midnight(day + timedelta(days), zone))
     except ValueError as error:
         raise ValueError(f"{text!r} is not a valid time: {error}") from error
+
+
+def _as_iso(text: str) -> str:
+    """The text with its date as in ISO 8601, if it starts with one in another form. Raises ValueError."""
+    found = next(filter(None, (form.match(text) for form in _DATES)), None)
+    if found is None:
+        return text
+    named = [number for number, name in enumerate(_MONTHS, 1) if name.startswith(found["m"].lower())]
+    if not (named or found["m"].isdigit()):
+        return text
+    year, month, day = found["y"], named[0] if named else int(found["m"]), int(found["d"])
+    if found.groupdict().get("either") and day != month and day <= 12:
+        if month <= 12:
+            raise ValueError(
+                f"{text!r} is not a clear date: it could be {year}-{month:02}-{day:02} or {year}-{day:02}-{month:02}"
+            )
+        day, month = month, day
+    return f"{year}-{month:02}-{day:02}" + re.sub(r"^ (?=\d:)", " 0", text[found.end() :].removeprefix(","))
 
 
 def _zone(found: re.Match[str]) -> tzinfo:

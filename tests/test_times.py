@@ -120,3 +120,12 @@ def test_the_client_takes_no_time_but_whole_nanoseconds(time: int) -> None:
             client.account_transfers(AccountQuery("a", time_from=time))
         with pytest.raises(Rejected, match="timeout_s: Expected `int`"):
             client.create_transfer(hold)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["26.12.2026", "2026/12/26", "26/12/2026", "12/26/2026", "26 Dec 2026", "December 26, 2026", "2026年12月26日"],
+)
+def test_a_date_that_can_mean_only_one_day_may_be_written_as_in_any_region(text: str) -> None:
+    assert parse_time(text) == parse_time("2026-12-26")
+    assert parse_time(f"{text} 9:30 UTC") == parse_time("2026-12-26T09:30Z")

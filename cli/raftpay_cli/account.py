@@ -11,7 +11,7 @@ from rich.text import Text
 from raftpay.ledger.records import AccountRecord, AccountsQuery
 from raftpay.ledger.types import Account, AccountFlag, OperatorAction
 from raftpay.payments import money
-from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency
+from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency, typed_currency
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import (
@@ -41,7 +41,7 @@ account.add_command(load)
 
 @account.command()
 @click.argument("account_id", metavar="ID")
-@click.argument("currency")
+@click.argument("currency", callback=typed_currency)
 @click.option("--code", type=click.IntRange(0, 65535), default=0, help="Your own category, 0 to 65535.")
 @click.option("--reference", default="", help="Free text, up to 140 characters.")
 @click.option("--no-overdraft", is_flag=True, help="Debits must not exceed credits: the account cannot go below zero.")
@@ -108,7 +108,7 @@ def show_account(settings: Settings, account_id: str) -> int:
 
 @account.command("list")
 @click.option("--prefix", default="", metavar="TEXT", help="Only ids that start with this.")
-@click.option("--currency", help="Only accounts in this currency.")
+@click.option("--currency", callback=typed_currency, help="Only accounts in this currency.")
 @click.option("--status", type=click.Choice(["open", "frozen", "closed"]), help="Only accounts with this status.")
 @click.option("--limit", type=click.IntRange(1), default=LIST_LIMIT, show_default=True, help="Show at most this many.")
 @pass_settings

@@ -2,14 +2,14 @@
 
 In a currency with cents, 1234 could mean 1234.00 or 12.34, and one of the two pays a hundred times too much. So an
 amount without a point is refused there, unless --minor declares minor units. In a currency without decimals (JPY) both
-readings are the same, and whole numbers are right.
+readings are the same, and whole numbers are right. Regional forms such as 1.234,50 or €5 are read as in files.
 """
 
 import re
 from typing import Final
 
 from raftpay.ledger.types import AMOUNT_MAX
-from raftpay.payments import money
+from raftpay.payments import money, written
 
 MINOR_HELP: Final = "The amount is in minor units (cents): 1234 is 12.34 EUR."
 
@@ -29,13 +29,37 @@ def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
             f"{text} could mean {text}.{zeros} {currency} or {as_minor} {currency}: "
             f"write {text}.{zeros} for the one, {as_minor} (or {text} with --minor) for the other"
         )
-    return money.parse(text, currency)
+    return money.parse(_plain(text, currency), currency)
+
+
+def _plain(text: str, currency: str) -> str:
+    found, places = written.split(text), money.exponent_of(currency)
+    # A shell makes .50 of $1.50, and 12 345 may be two arguments.
+    if found is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):
+        return text
+    if places >= 3 and re.fullmatch(r"[0-9]+\.[0-9]{3}", text):
+        return text
+    if found.is_ambiguous and not written.is_grouped(text, currency):
+        raise money.AmountError(
+            f"{written.both_ways(text, found)} {currency}: write it without thousands separators, and with "
+            + (f"a point and {places} decimals" if places else "no decimals")
+        )
+    return written.plain(found, next(iter(found.readings)), currency, places)
 
 
 def split_currency(text: str) -> tuple[str, str]:
-    """Splits "12.34 EUR" into ("12.34", "EUR"); the currency is empty if none is given."""
-    amount, _, currency = text.strip().partition(" ")
-    return amount, currency.strip()
+    """Splits "12.34 eur" or "EUR 12.34" into ("12.34", "EUR"). Without a code the currency is empty."""
+    words = text.split()
+    if len(words) > 1 and words[0].upper() in money.EXPONENTS:
+        return " ".join(words[1:]), words[0].upper()
+    if len(words) < 2 or (written.split(text) and words[-1].upper() not in money.EXPONENTS):
+        return text.strip(), ""
+    return " ".join(words[:-1]), written.currency_code(words[-1])
+
+
+def typed_currency(_context: object, _parameter: object, text: str | None) -> str | None:
+    """A callback for click: eur and € are EUR."""
+    return text and written.currency_code(text)
 
 
 def show(amount: int, currency: str) -> str:

@@ -15,7 +15,7 @@ from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.types import Transfer, TransferFlag
 from raftpay.payments import money
 from raftpay.payments.register import AFTER_LOSS, is_restored
-from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency
+from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency, typed_currency
 from raftpay_cli.command import ShortGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import flag_names, not_found, open_client, record_value, result_value, tell_refusal
@@ -64,7 +64,12 @@ class _Asked:
 @transfer.command()
 @click.argument("words", nargs=-1, metavar="[DEBIT CREDIT] [AMOUNT] [CURRENCY]")
 @click.option("--id", "transfer_id", help="The transfer's id; generated if not given. Give it to try again.")
-@click.option("--currency", default="", help="Refuse the transfer unless the accounts are in this currency.")
+@click.option(
+    "--currency",
+    default="",
+    callback=typed_currency,
+    help="Refuse the transfer unless the accounts are in this currency.",
+)
 @click.option("--code", type=click.IntRange(0, 65535), default=0, help="Your own category, 0 to 65535.")
 @click.option("--reference", default="", help="Free text, up to 140 characters.")
 @click.option("--pending", is_flag=True, help="Only reserve the amount; --post or --void it later.")
@@ -100,8 +105,9 @@ def create(
     """Create a transfer: AMOUNT from the account DEBIT to the account CREDIT.
 
     AMOUNT is written with the decimals of its currency: 12.34 for EUR, 1200 for JPY. A whole number is refused if the
-    currency has decimals, because 1234 could mean 1234.00 or 12.34; use --minor for minor units. Signs, separators and
-    exponents are refused. Your own currencies count in whole units, so choose a small one: SATOSHI, not BTC.
+    currency has decimals, because 1234 could mean 1234.00 or 12.34; use --minor for minor units. 1,234.50, 1.234,50
+    and €5 are read too, but 1,234 is refused as ambiguous. Your own currencies count in whole units, so choose a small
+    one: SATOSHI, not BTC.
 
     If an answer was lost, repeat the transfer with the same --id: it takes effect once. Without --id, a new one is
     printed on stderr before anything is sent. Scripts should always give an id, or a retry pays twice.

@@ -39,7 +39,7 @@ def test_a_whole_number_of_a_currency_with_decimals_is_refused(text: str, curren
 
 
 @pytest.mark.parametrize(
-    "text", ["12.345", "1,234.00", "1.234,00", "-1.00", "+1.00", "1e2", "", ".", "12.", "١٢.٣٤", "nan"]
+    "text", ["12.345", "1,234", "1.000", "-1.00", "$1.00", ".50", "12 345", "1e2", "", ".", "12.", "١٢.٣٤", "nan"]
 )
 def test_what_is_no_amount_is_refused(text: str) -> None:
     with pytest.raises(AmountError):
@@ -57,3 +57,13 @@ def test_minor_units_are_digits_only(text: str) -> None:
 )
 def test_the_currency_may_follow_the_amount(text: str, parts: tuple[str, str]) -> None:
     assert split_currency(text) == parts
+
+
+@pytest.mark.parametrize(
+    "text", ["1,234.00", "1.234,00", "1 234,00 €", "€1234", "1'234.00 eur", "EUR 1234.0000", "1234,-"]
+)
+def test_an_amount_may_be_typed_as_in_any_region(text: str) -> None:
+    amount, currency = split_currency(text)
+
+    assert currency in ("", "EUR")
+    assert parse_amount(amount, "EUR", is_minor=False) == 123400

@@ -1,5 +1,6 @@
 """Accounts, transfers, statements, status and check from the command line, against a real cluster."""
 
+import csv
 import datetime
 import json
 from pathlib import Path
@@ -83,7 +84,7 @@ def test_an_account_is_opened_once_and_shown_with_all_it_was_given() -> None:
     ("words", "result", "reason"),
     [
         (["bad id", "EUR"], "id_invalid", "AC01"),
-        (["good", "euro", "--own-currency"], "currency_invalid", "AC09"),
+        (["good", "eu ro", "--own-currency"], "currency_invalid", "AC09"),
         (["good", "EUR", "--reference", "x" * 141], "reference_invalid", ""),
         (["good", "EUR", "--no-overdraft", "--no-surplus"], "flags_are_mutually_exclusive", ""),
     ],
@@ -183,10 +184,10 @@ def test_amounts_are_read_by_the_accounts_currency(
     ("words", "said"),
     [
         (["1234"], "could mean 1234.00 EUR or 12.34 EUR"),
-        (["12.345"], "EUR has at most 2"),
+        (["0.345"], "EUR has at most 2"),
         (["-1.00"], "-1.00 is negative: an amount must be 0 or more"),
         (["--", "-1.00"], "never negative"),
-        (["1,000.00"], "separators"),
+        (["1,000"], "separators"),
         (["12.34", "--minor"], "digits only"),
         (["12.34", "EUR", "--currency", "USD"], "EUR or --currency USD"),
         ([], "expected DEBIT CREDIT AMOUNT"),
@@ -306,6 +307,19 @@ def test_accounts_called_like_commands_are_reached_by_the_long_form() -> None:
 
 
 # ---- statements
+
+
+def test_history_as_csv_has_every_line_and_no_formula() -> None:
+    bank, alice = open_account("eur"), open_account()
+    for _ in range(51):
+        answer("transfer", alice, bank, "€1", "--reference", "=1+1\nx")
+
+    rows = list(csv.DictReader(raftpay("history", alice, "--format", "csv").stdout.splitlines()))
+    some = raftpay("history", alice, "--format", "csv", "--limit", "2")
+
+    assert len(rows) == 51
+    assert [rows[0][name] for name in ("out", "balance", "reference")] == ["1.00", "-51.00", "'=1+1␊x"]
+    assert (len(some.stdout.splitlines()), "There are more than 2" in some.stderr) == (3, True)
 
 
 def test_history_shows_each_change_with_the_balance_after_it() -> None:
