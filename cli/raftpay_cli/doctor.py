@@ -17,7 +17,7 @@ from rich.text import Text
 
 from raftpay.errors import ConfigError
 from raftpay.health.findings import Diagnosis, Finding, figure, span
-from raftpay.health.judge import episodes, judge
+from raftpay.health.judge import episodes, in_hindsight, judge
 from raftpay.health.observed import FRESH_S, Moment, Observed
 from raftpay.health.signals import SIGNALS, Window
 from raftpay.ops.doctor import ANSWER_TIMEOUT_S, bundle, observe
@@ -99,7 +99,7 @@ def _earlier(nodes: Sequence[Observed], time_s: float) -> Diagnosis:
         raise ConfigError(
             f"--ago: the indicators reach back {time.time() - oldest_s - FRESH_S:.0f} seconds, no further"
         )
-    diagnosis = judge(nodes, time_s, is_present=False, patience_s=0)
+    diagnosis = in_hindsight(nodes, time_s, time.time())
     return msgspec.structs.replace(diagnosis, summary=f"At {_clock(time_s)}: {diagnosis.summary}")
 
 

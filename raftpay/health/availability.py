@@ -97,7 +97,7 @@ def _no_quorum(moment: Moment, down: list[Observed], *, has_majority: bool) -> F
         cause=Cause.NO_QUORUM,
         title="no node leads",
         since_s=max(led, default=min(began, default=None)),
-        evidence=f"{len(moment.nodes) - len(down)} of {len(moment.nodes)} nodes are up, and none has a majority.",
+        evidence=f"{len(moment.nodes) - len(down)} of {len(moment.nodes)} nodes answer, and none has a majority.",
         effect=STOPPED,
         advice=advice,
         explanation=[f"no leader for more than {PATIENCE_S:g} s" if has_majority else "no majority of voters is up"],

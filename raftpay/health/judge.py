@@ -65,6 +65,16 @@ def judge(
     )
 
 
+def in_hindsight(nodes: Sequence[Observed], time_s: float, now_s: float) -> Diagnosis:
+    """Diagnose a past moment, including what had begun by then and was recognised only a little later."""
+    then = judge(nodes, time_s, is_present=False, patience_s=0)
+    known = {(one.node, one.cause) for one in then.findings}
+    later = judge(nodes, min(time_s + WINDOW_S, now_s), is_present=False).findings
+    begun = [one for one in later if (one.node, one.cause) not in known and (one.since_s or now_s) <= time_s]
+    findings = then.findings + begun
+    return replace(then, findings=findings, summary=_summary(Moment(nodes, time_s), findings, []))
+
+
 def episodes(nodes: Sequence[Observed], now_s: float) -> list[Finding]:
     """Everything that was a finding while these nodes took their samples, the earliest first."""
     # What came before the shortest history cannot be told from that node being down.
@@ -109,10 +119,10 @@ def _notes(moment: Moment) -> list[str]:
     notes = []
     for node in moment.nodes:
         status = moment.status(node)
-        if status is not None and status.uptime_s < WINDOW_S:
-            notes.append(f"{node.name} has just started: its speed can be judged in a few seconds.")
-        elif not node.samples and node.status is not None:
+        if status is not None and not node.machine and not node.samples:
             notes.append(
                 f"{node.name} sent no indicators, as older releases do not: its disk and processor are not judged."
             )
+        elif status is not None and status.uptime_s < WINDOW_S:
+            notes.append(f"{node.name} has just started: its speed can be judged in a few seconds.")
     return notes

@@ -12,6 +12,7 @@ from raftpay.indicators import SAMPLES_MAX, Sample
 
 # A verdict counts once it has held for so long. While a fault enters the window, its signs arrive in any order.
 CONFIRM_S: Final = 2.0
+_NEARLY_SLOW: Final = 2.0
 _LINK_CAUSES: Final = (Cause.SLOW_LINK, Cause.LOSSY_LINK)
 # Payments are slow without a suspect if they take so many times as long, and so much longer, for so long.
 _SLOWER_MIN: Final = 5.0
@@ -38,60 +39,89 @@ _ADVICE: Final = {
 
 
 class Verdict(NamedTuple):
-    """node: None for all of them. peer: the other end, if only the link to it is bad."""
+    """node: None for all of them."""
 
     node: str | None
     cause: Cause
+
+
+class Grounds(NamedTuple):
+    """peer: the other end, if only the link to it is bad."""
+
+    signals: Signals
     peer: str = ""
 
 
-def verdicts(moment: Moment, window: Window, model: Tree) -> dict[Verdict, Signals]:
+def _verdicts(moment: Moment, window: Window, model: Tree) -> dict[Verdict, Grounds]:
     """What the model says of each node, and of each link between two nodes that it finds healthy."""
     found = {}
     for node in moment.nodes:
         if cause := model.decide(signals := window.of_node(node.name)):
-            found[Verdict(node.name, cause)] = signals
+            found[Verdict(node.name, cause)] = Grounds(signals)
     if len(found) == len(moment.nodes) and len({verdict.cause for verdict in found}) == 1:
-        verdict, signals = found.popitem()
-        return {Verdict(None, verdict.cause): signals}
+        verdict, grounds = found.popitem()
+        # Of nodes that are all slow, `slow_cluster` tells more.
+        return {Verdict(None, verdict.cause): grounds} if verdict.cause in _LINK_CAUSES else {}
     blamed = {verdict.node for verdict in found}
     for ends in window.links:
         if blamed.isdisjoint(ends) and (cause := model.decide(signals := window.of_links([ends]))) in _LINK_CAUSES:
-            found[Verdict(ends[1], cause, ends[0])] = signals
+            name, peer = _blame(moment, window, ends, cause)
+            found.setdefault(Verdict(name, cause), Grounds(signals, peer))
     return found
 
 
+def _blame(moment: Moment, window: Window, ends: tuple[str, str], cause: Cause) -> tuple[str, str]:
+    """The end of a bad link whose other links are not good either; a quiet link shows its loss only seldom.
+
+    If all are good, the end that does not lead, and with it the other end.
+    """
+    signal, good = ("loss", 0.0) if cause is Cause.LOSSY_LINK else ("round_trip_ratio", _NEARLY_SLOW)
+    first, second = (
+        sum(max(0.0, window.of_links([link])[signal] - good) for link in window.links_of(name) if link != ends)
+        for name in ends
+    )
+    if first != second:
+        return ends[first < second], ""
+    return ends if (leader := moment.leader) is not None and leader.name == ends[1] else (ends[1], ends[0])
+
+
+def _is_confirmed(moment: Moment, verdict: Verdict, peer: str, model: Tree) -> bool:
+    if verdict not in _verdicts_before(moment, CONFIRM_S, model):
+        return False
+    # A single link: the other links of a sick node may yet turn out bad, or have just recovered.
+    return not peer or (
+        verdict in _verdicts_before(moment, WINDOW_S / 2, model)
+        and Verdict(peer, verdict.cause) not in _verdicts_before(moment, WINDOW_S, model)
+    )
+
+
 def slow_nodes(moment: Moment, model: Tree) -> Iterator[Finding]:
-    window = Window(moment)
-    found = verdicts(moment, window, model)
-    earlier = _verdicts_before(moment, CONFIRM_S, model) if found else {}
-    for verdict, signals in found.items():
-        if verdict not in earlier:
+    window, leader = Window(moment), moment.leader
+    for verdict, (signals, peer) in _verdicts(moment, window, model).items():
+        if not _is_confirmed(moment, verdict, peer, model):
             continue
         since_s = _since(moment, verdict, model)
-        name, cause, peer = verdict
-        leader = moment.leader
-        if leader is not None and peer and leader.name == name:
-            # The leader's other links are good.
-            name, peer = peer, leader.name
+        name, cause = verdict
         advice = _ADVICE[cause]
-        if leader is not None and leader.name == name and cause is not Cause.SLOW_DISK:
-            advice += " If it goes on leading, move the leadership: `raftpay member lead NAME`."
+        if leader is not None and leader.name == name:
+            advice += " If it does not step aside, choose another leader: `raftpay member lead NAME`."
         yield Finding(
             node=name,
             cause=cause,
             title=f"{name or 'every node'} {_TITLES[cause]}" + (f" (to {peer} only)" if peer else ""),
             since_s=since_s,
-            evidence=_evidence(moment, window, Verdict(name, cause, peer), since_s),
+            evidence=_link_evidence(window, verdict, peer)
+            if cause in _LINK_CAUSES
+            else _own_evidence(moment, window, verdict, since_s),
             effect=_effect(moment, name, since_s),
             advice=advice,
             explanation=model.explain(signals),
         )
 
 
-def _verdicts_before(moment: Moment, seconds: float, model: Tree) -> dict[Verdict, Signals]:
+def _verdicts_before(moment: Moment, seconds: float, model: Tree) -> dict[Verdict, Grounds]:
     earlier = replace(moment, time_s=moment.time_s - seconds, is_present=False)
-    return verdicts(earlier, Window(earlier), model)
+    return _verdicts(earlier, Window(earlier), model)
 
 
 def _since(moment: Moment, verdict: Verdict, model: Tree) -> float:
@@ -104,32 +134,27 @@ def _since(moment: Moment, verdict: Verdict, model: Tree) -> float:
     return moment.time_s - held_s - WINDOW_S / 2
 
 
-def _evidence(moment: Moment, window: Window, verdict: Verdict, since_s: float) -> str:
-    node = next(node for node in moment.nodes if verdict.node in (node.name, None))
-    if verdict.cause in _LINK_CAUSES:
-        return _link_evidence(window, node.name, verdict)
-    own, peers = window.own[node.name], window.peers_of(node.name)
-    past = own_of(before) if (before := moment.past(node, since_s - 1)) else None
+def _own_evidence(moment: Moment, window: Window, verdict: Verdict, since_s: float) -> str:
+    node = next(node for node in moment.nodes if node.name == verdict.node)
+    own, others = window.own[node.name], window.others_of(node.name)
+    past = own_of(before) if len(before := moment.past(node, since_s - 1)) > 3 else None
     if verdict.cause is Cause.STARVED_CPU:
         was = "" if past is None else f", and it was {past.stalled:.0%} before"
-        return (
-            f"It is kept from running {own.stalled:.0%} of the time. For the others that is {peers.stalled:.0%}{was}."
-        )
-    was = "" if past is None or past.fsync_mean_s is None else f", and it took {span(past.fsync_mean_s)} before"
-    return f"An fsync takes {span(own.fsync_mean_s or 0)}. On the others it takes {span(peers.fsync_mean_s or 0)}{was}."
+        theirs = typical(other.stalled for other in others)
+        return f"It is kept from running {own.stalled:.0%} of the time. For the others that is {theirs:.0%}{was}."
+    was = "" if past is None or past.fsync_s is None else f", and it took {span(past.fsync_s)} before"
+    theirs = typical(other.fsync_s for other in others)
+    return f"An fsync takes {span(own.fsync_s or 0)}. On the others it takes {span(theirs or 0)}{was}."
 
 
-def _link_evidence(window: Window, name: str, verdict: Verdict) -> str:
-    own = {
-        ends[ends[0] == name]: window.links[ends]
-        for ends in window.links_of(name)
-        if not verdict.peer or verdict.peer in ends
-    }
+def _link_evidence(window: Window, verdict: Verdict, only: str) -> str:
+    name = verdict.node or next(iter(window.links))[0]
+    own = {ends[ends[0] == name]: window.links[ends] for ends in window.links_of(name) if not only or only in ends}
     others = [link for link in window.links.values() if verdict.node and all(link is not bad for bad in own.values())]
     if verdict.cause is Cause.LOSSY_LINK:
         lossy = ", ".join(f"{link.loss * WINDOW_S:.0f} with {peer}" for peer, link in own.items())
         rest = f" On the other links: {(typical(link.loss for link in others) or 0) * WINDOW_S:.0f}." if others else ""
-        return f"Of {name}'s last {WINDOW_S:.0f} seconds, these had lost packets: {lossy}.{rest}"
+        return f"Of {name}'s last {WINDOW_S:.0f} seconds, these had a wait for a lost packet: {lossy}.{rest}"
     trips = ", ".join(
         f"{span(link.round_trip_s)} to {peer} (at best {span(link.usual_s)})" for peer, link in own.items()
     )

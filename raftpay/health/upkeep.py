@@ -19,7 +19,9 @@ _DISK_LOW_SHARE, _DISK_LOW_BYTES = 0.05, 5e9
 _DISK_TRENDS: Final = ((30.0, 600.0, 1.0), (600.0, 86_400.0, 0.2))
 _MEMORY_FREE_BYTES_MIN: Final = 32e6
 _MEMORY_LOW_SHARE: Final = 0.1
-_MEMORY_TRENDS: Final = ((30.0, 1800.0), (600.0, 6 * 3600.0))
+_MEMORY_TRENDS: Final = ((30.0, 7200.0), (600.0, 86_400.0))
+# Memory rises and falls with each sealed segment. A node with a leak has outgrown the others by more than that.
+_MEMORY_OUTGROWN: Final = 1.5
 
 
 def _steady_rise(moment: Moment, node: Observed, seconds: float, level: Callable[[Sample], float | None]) -> float:
@@ -78,11 +80,15 @@ def memories(moment: Moment) -> Iterator[Finding]:
         since_s = _low_since(moment, node, "memory_free_bytes", low)
         if free < low:
             why = f"less than {size(low)} left"
+        beside = typical(one.memory_bytes for other in moment.others(node) if (one := moment.latest(other))) or 0
+        is_larger = sample.memory_bytes > beside * _MEMORY_OUTGROWN
         for seconds, left_s_min in _MEMORY_TRENDS:
             rate = _steady_rise(moment, node, seconds, lambda sample: sample.memory_bytes)
             others = typical(_growth(moment, other, seconds) for other in moment.others(node)) or 0.0
-            # Where the time left is shorter still, it does not matter why.
-            if free < (rate - others) * left_s_min or free < rate * left_s_min / 10:
+            if not is_larger or rate < 2 * others:
+                # It is no leak, but it matters if the time left is very short.
+                left_s_min = 4 * seconds
+            if free < rate * left_s_min:
                 evidence += (
                     f" It grows by {size(rate)} a second, the others by {size(others)}: that lasts {span(free / rate)}."
                 )

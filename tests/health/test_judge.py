@@ -1,0 +1,176 @@
+"""Each cause is found on the right node, and what only looks like it is not."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftpay.health.findings import Cause
+from raftpay.health.judge import episodes, in_hindsight, judge
+from raftpay.operations import EpochInfo, ScrubInfo, ShippingInfo
+from tests.health.story import START_S, Story
+
+ALL = "n1 n2 n3"
+SLOW_FSYNC = {"fsync_s": 0.02, "fsync_mean_s": 0.02}
+DECLINED = {"declined": {"exceeds_credits": 60}}
+
+
+def restarting(story):
+    for first in range(10, 110, 20):
+        story.down("n2", first, first + 2)
+    return story
+
+
+SICK = {
+    "slow disk": (lambda s: s.change("n2", **SLOW_FSYNC), "n2", "slow_disk"),
+    "disk that hangs": (
+        lambda s: s.change("n2", fsyncs=0, fsync_s=None, fsync_mean_s=None, fsync_max_s=lambda second: second + 1),
+        "n2",
+        "slow_disk",
+    ),
+    "disk that was always slow": (lambda s: s.change("n3", 0, **SLOW_FSYNC), "n3", "slow_disk"),
+    "starved, which slows its fsyncs too": (lambda s: s.change("n1", stalled=0.8, **SLOW_FSYNC), "n1", "starved_cpu"),
+    "leader's links": (lambda s: s.delay("n1"), "n1", "slow_link"),
+    "follower's links": (lambda s: s.delay("n3"), "n3", "slow_link"),
+    "one link": (lambda s: s.delay("n1", "n2"), "n2", "slow_link"),
+    "far node that gets farther": (
+        lambda s: s.zoned(n3="b").delay("n3", "", 0, 0.02, round_trip_usual_s=0.02).delay("n3", seconds=0.2),
+        "n3",
+        "slow_link",
+    ),
+    "whole network": (lambda s: s.delay("n1").delay("n2"), None, "slow_link"),
+    "loss": (lambda s: s.links("n1", round_trip_max_s=0.21), "n1", "lossy_link"),
+    "whole machine": (lambda s: s.change(ALL, stalled=0.8), None, "starved_cpu"),
+    "all disks": (lambda s: s.change(ALL, 100, **SLOW_FSYNC).change("n1", 100, commit_s=0.04), None, "slow_disk"),
+    "follower's clock": (lambda s: s.change("n2", clock_offset_s=-30.0), "n2", "clock"),
+    "leader's clock, which the others follow": (lambda s: s.change("n2 n3", clock_offset_s=-3.0), "n1", "clock"),
+    "disk filling": (lambda s: s.change("n2", disk_free_bytes=lambda t: 10**10 - t * 10**8), "n2", "disk_filling"),
+    "disk nearly full": (lambda s: s.change("n2", 0, disk_free_bytes=10**9), "n2", "disk_filling"),
+    "disk full": (lambda s: s.says("n1", refusal="its disk is full. Free some space"), "n1", "disk_filling"),
+    "leak": (lambda s: s.change("n3", memory_bytes=lambda t: 10**8 + t * 10**7), "n3", "memory_filling"),
+    "little memory": (lambda s: s.change("n3", memory_free_bytes=10**7), "n3", "memory_filling"),
+    "down": (lambda s: s.down("n2"), "n2", "node_down"),
+    "crash loop": (restarting, "n2", "node_down"),
+    "no leader": (
+        lambda s: s.change(ALL, is_leader=False, has_leader=False).says(ALL, is_ready=False, leader=None),
+        None,
+        "no_quorum",
+    ),
+    "cut off": (lambda s: s.cut("n3"), "n3", "lossy_link"),
+    "stuck": (lambda s: s.change("n2", applied_index=8000), "n2", "lagging"),
+    "backup": (lambda s: s.says("n1", shipping=ShippingInfo(True, 90.0, "no route")), "n1", "backup_stalled"),
+    "damage": (lambda s: s.says("n2", scrub=ScrubInfo(damaged=["archive/1: crc"])), "n2", "damage"),
+    "repaired damage": (lambda s: s.change("n2", 50, 51, damage_found=1), "n2", "damage"),
+    "certificate": (lambda s: s.says("n3", certificate_expires_s=START_S + 86_400), "n3", "certificate_expiring"),
+    "declined transfers": (lambda s: s.change("n1", **DECLINED), "n1", "unusual_refusals"),
+    "refused requests": (lambda s: s.change("n2", refused={"forbidden": 80}), "n2", "unusual_refusals"),
+    "slow payments": (lambda s: s.change("n1", 100, commit_s=0.1), None, "unknown"),
+    "flapping": (lambda s: s.change("n1", term=lambda second: 2 + second // 4), None, "unknown"),
+    "refusing leader": (lambda s: s.says("n1", refusal="its lease has ended"), "n1", "unknown"),
+    "replaced cluster": (lambda s: s.says("n1", epoch=EpochInfo(is_open=False, is_ended=True)), None, "unknown"),
+}
+
+HARMLESS = {
+    "calm": lambda s: s,
+    "a hiccup": lambda s: s.change("n2", 115, 118, stalled=0.9, **SLOW_FSYNC),
+    "three times next to nothing": lambda s: s.change(ALL, 0, fsync_s=1e-5, fsync_mean_s=1e-5).change(
+        "n2", fsync_s=3e-4, fsync_mean_s=3e-4
+    ),
+    "one disk that was always faster": lambda s: s.change("n1 n2", 0, fsync_s=0.005, fsync_mean_s=0.005),
+    "large writes": lambda s: s.change("n2", fsyncs=10, written_bytes=2 * 10**7, **SLOW_FSYNC),
+    "a busy machine": lambda s: s.change("n1 n2", stalled=0.3).change("n3", stalled=0.2),
+    "another zone": lambda s: s.zoned(n3="b").delay("n3", "", 0, round_trip_usual_s=0.05),
+    "needless resends": lambda s: s.links("n1", retransmits=3),
+    "late replies of a busy node": lambda s: s.links("n1", round_trip_max_s=0.3).change("n1", loop_delay_max_s=0.25),
+    "more load": lambda s: s.change("n1", 100, events=100_000, cpu=0.9, commit_s=0.1),
+    "history in memory": lambda s: s.change(ALL, 0, memory_bytes=lambda second: 10**8 + second * 5 * 10**6),
+    "one large file": lambda s: s.change("n2", 110, disk_free_bytes=10**10),
+    "a restart": lambda s: s.down("n2", 110, 114),
+    "catching up": lambda s: s.change("n2", 0, applied_index=lambda second: max(0, second - 100) * 300),
+    "fetching a snapshot": lambda s: s.change("n2", applied_index=0, written_bytes=10**7),
+    "declined as ever": lambda s: s.change("n1", 0, **DECLINED),
+    "redirects": lambda s: s.change("n2", refused={"not_leader": 500}),
+    "a clock read late": lambda s: s.change("n2", 117, clock_offset_s=-1.5, loop_delay_max_s=1.6),
+}
+
+
+@pytest.mark.parametrize("name", SICK)
+def test_a_fault_is_one_finding_with_its_node_and_cause(name):
+    make, node, cause = SICK[name]
+
+    assert make(Story()).found() == [(node, cause)]
+
+
+def test_every_cause_has_a_case():
+    assert {cause for _, _, cause in SICK.values()} == set(Cause)
+
+
+@pytest.mark.parametrize("name", HARMLESS)
+def test_what_is_harmless_is_no_finding(name):
+    assert HARMLESS[name](Story()).found() == []
+
+
+def test_a_finding_has_its_beginning_its_evidence_and_its_effect():
+    diagnosis = Story().delay("n1").change("n1", commit_s=0.12).diagnosis()
+
+    (finding,) = diagnosis.findings
+    assert diagnosis.summary == "The cluster needs attention: n1 has a slow link."
+    assert finding.since_s == pytest.approx(START_S + 80, abs=2)
+    assert "50 ms to n2 (at best 0.2 ms)" in finding.evidence
+    assert "On the other links it takes 0.3 ms" in finding.evidence
+    assert "A commit takes 120 ms; it took 2 ms before" in finding.effect
+    assert "round trip" in " ".join(finding.explanation)
+
+
+def test_two_sick_nodes_of_five_are_both_found():
+    story = Story(nodes=5).change("n2", **SLOW_FSYNC).delay("n4")
+
+    assert story.found() == [("n4", "slow_link"), ("n2", "slow_disk")]
+
+
+def test_two_disks_of_three_that_become_slow_are_both_found():
+    assert Story().change("n2 n3", **SLOW_FSYNC).found() == [("n2", "slow_disk"), ("n3", "slow_disk")]
+
+
+def test_a_node_that_has_just_gone_is_neither_a_finding_nor_healthy():
+    diagnosis = Story().down("n2", 116).diagnosis()
+
+    assert diagnosis.findings == []
+    assert [one.node for one in diagnosis.pending] == ["n2"]
+    assert "healthy" not in diagnosis.summary
+
+
+def test_a_lost_majority_is_a_finding_at_once():
+    story = Story().down("n2", 119).down("n3", 119).says("n1", has_quorum=False)
+
+    assert story.found() == [(None, "no_quorum"), ("n2", "node_down"), ("n3", "node_down")]
+    assert story.diagnosis().summary.startswith("Payments have stopped")
+
+
+def test_nodes_that_refuse_us_are_not_called_down():
+    nodes = [replace(node, status=None, samples=(), refusal="the token is unknown") for node in Story().nodes]
+
+    findings = judge(nodes, START_S).findings
+
+    assert {one.cause for one in findings} == {"unknown"}
+
+
+def test_nodes_without_samples_are_judged_by_their_status():
+    story = Story().says("n2", clock_offset_s=60.0).says("n1", clock_offset_s=0.0).down("n3")
+
+    diagnosis = judge([replace(node, samples=(), machine="") for node in story.nodes], story.now_s)
+
+    assert [(one.node, one.cause) for one in diagnosis.findings] == [("n3", "node_down"), ("n2", "clock")]
+    assert "older release" in diagnosis.notes[0]
+
+
+def test_the_past_is_told_after_it_has_ended():
+    story = Story().change("n2", 20, 50, **SLOW_FSYNC).down("n3", 70, 100)
+
+    disk, down = episodes(story.nodes, story.now_s)
+
+    assert story.found() == []
+    assert (disk.node, disk.cause, down.node, down.cause) == ("n2", "slow_disk", "n3", "node_down")
+    assert (disk.since_s, down.since_s) == pytest.approx((START_S + 20, START_S + 70), abs=2)
+    assert (disk.until_s, down.until_s) == pytest.approx((START_S + 53, START_S + 101), abs=5)
+    assert [one.cause for one in in_hindsight(story.nodes, START_S + 23, story.now_s).findings] == ["slow_disk"]
+    assert in_hindsight(story.nodes, START_S + 16, story.now_s).findings == []

@@ -1,0 +1,31 @@
+"""The doctor during an upgrade, when some nodes keep no indicators."""
+
+import asyncio
+
+from raftpay import AsyncClient
+from raftpay.health.doctor import Doctor
+from raftpay.operations import Founded
+from raftpay.ops.doctor import diagnose
+from raftpay.ops.found import try_found
+from tests.releases.table import PRESENT, RELEASES
+
+
+def test_nodes_of_the_last_release_are_examined_as_far_as_they_tell(make_nodes, code_of):
+    nodes = make_nodes("mixed")
+    nodes.run(code_of(RELEASES[1]), "n1", "n2")
+    nodes.run(PRESENT, "n3")
+    nodes.wait(lambda: isinstance(try_found(nodes.config, settled_s=0), Founded) or None, 60, "it is not founded")
+    nodes.wait_ready()
+    addresses = {name: nodes.address(name) for name in nodes.names}
+
+    async def examine():
+        async with AsyncClient(nodes.addresses) as client:
+            return await Doctor(client, timeout_s=30).examine()
+
+    diagnosis = asyncio.run(examine())
+    nodes.kill("n1")
+    without = diagnose(addresses)
+
+    assert diagnosis.findings == []
+    assert [note[:2] for note in diagnosis.notes if "older releases" in note] == ["n1", "n2"]
+    assert ("n1", "node_down") in [(one.node, one.cause) for one in without.findings + without.pending]
