@@ -12,7 +12,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill test check bench bench-history soak fuzz sanitize judge faults check-deploy museum reference format lock test-versions clean
+.PHONY: demo drill test check bench bench-history doctor doctor-calm soak fuzz sanitize judge faults check-deploy museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -53,6 +53,14 @@ bench: .venv
 # Millions of transfers: rate, memory, disk, restarts, a node that lost its disk.
 bench-history: .venv
 	$(BIN)/python -m bench.history
+
+# The doctor's data, model and table again, as root. Runs in bench-out/doctor are kept: delete them to record new ones.
+doctor: .venv
+	$(BIN)/python -m bench.doctor $(ARGS)
+
+# An hour of calm and harmless events, as root: no finding, no handover.
+doctor-calm: .venv
+	$(BIN)/python -m bench.doctor --calm 60
 
 # Fresh seeds on all cores: of the simulator, then of the ledger against its naive twin.
 soak: .venv
