@@ -48,6 +48,7 @@ _SECTIONS: Final = (
     "journal",
     "snapshot",
     "scrub",
+    "history",
 )
 _Section = TypeVar(
     "_Section",
@@ -58,6 +59,7 @@ _Section = TypeVar(
     "JournalConfig",
     "SnapshotConfig",
     "ScrubConfig",
+    "HistoryConfig",
 )
 
 
@@ -198,6 +200,13 @@ class ScrubConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HistoryConfig:
+    """How much memory a node may use to read sealed history and its index."""
+
+    cache_bytes_max: int = _setting(32 * MIB, 4 * KIB, 1_048_576 * MIB)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterConfig:
     """A whole file, checked.
 
@@ -220,6 +229,7 @@ class ClusterConfig:
     journal: JournalConfig = dataclasses.field(default_factory=JournalConfig)
     snapshot: SnapshotConfig = dataclasses.field(default_factory=SnapshotConfig)
     scrub: ScrubConfig = dataclasses.field(default_factory=ScrubConfig)
+    history: HistoryConfig = dataclasses.field(default_factory=HistoryConfig)
 
     @property
     def entry_bytes_max(self) -> int:
@@ -295,6 +305,7 @@ def parse(text: str, path: Path) -> ClusterConfig:
         journal=reader.section(JournalConfig, "journal", document),
         snapshot=reader.section(SnapshotConfig, "snapshot", document),
         scrub=reader.section(ScrubConfig, "scrub", document),
+        history=reader.section(HistoryConfig, "history", document),
     )
     _check_relations(reader, config)
     return config

@@ -183,7 +183,8 @@ BAD_FILES = {
     "unknown_section": (
         GOOD + "[limit]\n",
         "limit: unknown section, did you mean 'limits'; "
-        "known are cluster, nodes, tls, backup, standby, raft, clocks, limits, commit, journal, snapshot, scrub",
+        "known are cluster, nodes, tls, backup, standby, raft, clocks, limits, commit, journal, snapshot, scrub, "
+        "history",
     ),
     "unknown_key": (
         GOOD + "[raft]\nheartbeat = 0.1\n",

@@ -18,6 +18,8 @@ from raftpay.storage.state_files import LIST_SUFFIX
 
 FOLDER: Final = "archive"
 DERIVED_FOLDER: Final = "index"
+LOOKUP_SUFFIX: Final = ".lookup"
+_CATALOG_SUFFIX: Final = ".catalog"
 _NAMED_DIGEST_BYTES: Final = 16
 _TABLE_NAMES: Final = tuple(table.name for table in TABLES)
 _NAME: Final = re.compile(
@@ -81,13 +83,13 @@ def manifest_of(segment: SegmentColumns, previous: bytes) -> Manifest:
 
 def lookup_name(manifest: Manifest) -> str:
     """The name of the segment's lookup file."""
-    return f"{DERIVED_FOLDER}/{_stem(manifest)}.lookup"
+    return f"{DERIVED_FOLDER}/{_stem(manifest)}{LOOKUP_SUFFIX}"
 
 
 def lookup_of(name: str) -> str:
     """The name of the lookup file that belongs to this file's segment."""
     stem = name.removeprefix(f"{FOLDER}/").rpartition("-")[0]
-    return f"{DERIVED_FOLDER}/{stem}.lookup"
+    return f"{DERIVED_FOLDER}/{stem}{LOOKUP_SUFFIX}"
 
 
 def file_name(manifest: Manifest, table: str) -> str:
@@ -97,6 +99,21 @@ def file_name(manifest: Manifest, table: str) -> str:
 def list_name(manifest: Manifest) -> str:
     """Of the list of files that ends with this segment."""
     return f"{FOLDER}/{_stem(manifest)}{LIST_SUFFIX}"
+
+
+def catalog_name(manifest: Manifest) -> str:
+    """Of the catalog that ends with this segment."""
+    return f"{DERIVED_FOLDER}/{_stem(manifest)}{_CATALOG_SUFFIX}"
+
+
+def is_catalog(name: str) -> bool:
+    return name.endswith(_CATALOG_SUFFIX)
+
+
+def number_in(name: str) -> int:
+    """The number of the segment after which the file is named; -1 for other files."""
+    digits = name.rpartition("/")[2].partition("-")[0]
+    return int(digits) if name.startswith((FOLDER, DERIVED_FOLDER)) and digits.isdecimal() else -1
 
 
 def _stem(manifest: Manifest) -> str:

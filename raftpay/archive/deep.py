@@ -25,7 +25,7 @@ from raftpay.archive.columns import (
     genesis,
     replay,
 )
-from raftpay.archive.ids import IdIndex, Key, merged, run_of
+from raftpay.archive.keys import Fingerprints, Hasher, Kind, Packed
 from raftpay.archive.parquet import Store
 from raftpay.archive.shelf import Shelf
 from raftpay.errors import CorruptionError
@@ -34,8 +34,8 @@ from raftpay.ledger.transfers import REVERSAL, TARGETED
 from raftpay.storage.disk import Disk
 from raftpay.storage.files import read_parts
 
-# The key of the fingerprints that compare ids. It may be fixed: the archive was not written to defeat it.
-_KEY: Final = Key(0x5EED)
+# Makes the fingerprints that compare ids. Its seed may be fixed: the archive was not written to defeat it.
+_HASHER: Final = Hasher(0x5EED)
 _KINDS: Final = ("debits pending", "debits posted", "credits pending", "credits posted")
 
 
@@ -53,6 +53,7 @@ class _History:
     """What is known of all rows before a segment. balances, currencies: by account number.
 
     first_row: the number of the first row ever. debits, credits, amounts: of the rows, segment by segment.
+    ids: all of them, in a few sorted parts.
     """
 
     balances: list[Ints] = field(default_factory=lambda: [np.zeros(0, np.int64)] * 4)
@@ -61,7 +62,7 @@ class _History:
     debits: list[Numbers] = field(default_factory=list)
     credits: list[Numbers] = field(default_factory=list)
     amounts: list[Ints] = field(default_factory=list)
-    index: IdIndex = field(default_factory=lambda: IdIndex(_KEY))
+    ids: list[Fingerprints] = field(default_factory=list)
 
 
 def no_rows(_sealed: int) -> Iterable[SegmentColumns]:
@@ -224,13 +225,14 @@ def _balance_problems(history: _History, segment: SegmentColumns, count: int) ->
 
 def _id_problems(history: _History, segment: SegmentColumns) -> Iterator[str]:
     """Whether an id of this segment occurred before, or occurs twice in it."""
-    run = run_of(_KEY, segment.ids, segment.number, 0)
-    # Two different ids share a fingerprint once in a few hundred thousand archives of ten million ids.
-    twice = int((run.fingerprints[1:] == run.fingerprints[:-1]).sum())
-    for known in history.index.runs:
-        twice += sum(1 for _ in known.ordinals(run.fingerprints))
-    history.index.add(run)
-    while group := history.index.to_merge():
-        history.index.add(merged(group))
+    ids = Packed.of(segment.ids)
+    prints = np.sort(np.frombuffer(_HASHER.of(Kind.ID, ids), np.uint64)[ids.are_filled])
+    # Two different ids share a fingerprint once in some hundred thousand archives of ten million ids.
+    twice = int((prints[1:] == prints[:-1]).sum())
+    for known in history.ids:
+        twice += int((known[np.searchsorted(known, prints).clip(max=len(known) - 1)] == prints).sum())
+    while history.ids and len(history.ids[-1]) <= 2 * len(prints):
+        prints = np.sort(np.concatenate((history.ids.pop(), prints)), kind="stable")
+    history.ids += [prints] if len(prints) else []
     if twice:
         yield f"{twice} ids occur more than once"

@@ -1,4 +1,4 @@
-"""Derives from sealed segments what makes them quick to search: their lookup files and the runs of the id index.
+"""Derives from sealed segments what makes them quick to search: their lookup files and the runs of the index.
 
 `Archive` does that for one segment after the other, while a node runs. `derive_all` does it for a whole history on all
 processors, before an archive is opened: a restore would otherwise spend most of its time on it.
@@ -7,38 +7,28 @@ processors, before an archive is opened: a restore would otherwise spend most of
 import os
 import signal
 import threading
-from collections.abc import Generator
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing, suppress
 from functools import cache, partial
 from multiprocessing import get_context, parent_process
 from pathlib import Path
 from typing import Final
 
-from raftpay.archive import runs
+from raftpay.archive.archive import Archive
 from raftpay.archive.chain import DERIVED_FOLDER, Manifest, file_name, lookup_name
-from raftpay.archive.columns import SegmentColumns
 from raftpay.archive.files import publish, state_file
-from raftpay.archive.ids import Key, Run, run_of
+from raftpay.archive.keys import Hasher
 from raftpay.archive.lookup import encode_lookup
 from raftpay.archive.parquet import ColumnStore
+from raftpay.archive.run_writing import of_segment, publish_run
+from raftpay.archive.runs import run_name
 from raftpay.archive.shelf import Shelf
-from raftpay.storage.disk import Disk, RealDisk
+from raftpay.errors import DiskFullError
+from raftpay.storage.disk import RealDisk
 from raftpay.storage.files import finish
-from raftpay.storage.state_files import StateFile
 
 # Fewer are derived sooner than processes have started.
 _SEGMENTS_MIN: Final = 6
-
-
-def derive(
-    disk: Disk, key: Key, segment: SegmentColumns, manifest: Manifest, files: list[StateFile]
-) -> Generator[None, None, Run]:
-    """Write the segment's lookup file and its run, step by step. Returns the run."""
-    yield from publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files))
-    run = run_of(key, segment.ids, manifest.number, manifest.rows.first + manifest.failed.first)
-    yield
-    yield from publish(disk, runs.run_name(run), runs.encode_run(run, key, manifest.digest))
-    return run
 
 
 def derive_all(root: Path, cluster_id: str) -> None:
@@ -56,6 +46,9 @@ def derive_all(root: Path, cluster_id: str) -> None:
     with ProcessPoolExecutor(mp_context=get_context("spawn"), initializer=_follow_parent) as processes:
         for _ in processes.map(partial(_derive_one, root, seed), manifests):
             continue
+    with closing(Archive.open(disk, cluster_id, _store())) as archive, suppress(DiskFullError):
+        while archive.index.has_work:
+            finish(archive.index.work())
 
 
 def _follow_parent() -> None:
@@ -81,4 +74,6 @@ def _derive_one(root: Path, seed: int, manifest: Manifest) -> None:
     disk = RealDisk(root)
     segment = Shelf(disk, _store()).segment(manifest)
     files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
-    finish(derive(disk, Key(seed), segment, manifest, files))
+    finish(publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files)))
+    name = run_name(range(manifest.number, manifest.number + 1))
+    finish(publish_run(disk, name, *of_segment(Hasher(seed), segment, manifest)))

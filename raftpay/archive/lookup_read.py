@@ -12,11 +12,13 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from raftpay.archive.columns import TRANSFERS, Ints, tables_of
+from raftpay.archive.columns import CALLERS_VERSION, TRANSFERS, Ints, tables_of
 from raftpay.archive.lookup import HEAD_STRIDE, UUID_BYTES, Field, read_header
 from raftpay.archive.pages import PagedFile
+from raftpay.archive.reading import Reading
+from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import Column
-from raftpay.ledger.transfers import EXPIRY
+from raftpay.ledger.transfers import EXPIRY, NO_LINK, NOTE
 from raftpay.storage.disk import DiskFile
 
 # Rows further apart are read separately instead of with everything between them.
@@ -25,14 +27,15 @@ _GAP_ROWS: Final = 256
 _FEW: Final = 16
 _NO_UUID: Final = "0" * 2 * UUID_BYTES
 _TWO_ENDS: Final = struct.Struct("<II")
+_REFUSAL: Final = struct.Struct("<HH")
 
 
 class Lookup:
     """The lookup file of one segment. Every method raises CorruptionError if the file differs from what was written."""
 
-    def __init__(self, file: DiskFile) -> None:
+    def __init__(self, file: DiskFile, reading: Reading) -> None:
         self.header, self._start = read_header(file)
-        self._pages = PagedFile(file)
+        self._pages = PagedFile(file, reading)
         self._heads: list[int] | None = None
         stored = zip(tables_of(self.header.manifest.version)[0].numbers, self.header.fields, strict=True)
         # A column that is newer than the segment has 0 in every row.
@@ -108,37 +111,56 @@ class Lookup:
             digits = self._read("ids", first * UUID_BYTES, (last + 1 - first) * UUID_BYTES).hex()
             for place in run:
                 text = digits[32 * (place - first) : 32 * (place - first) + 32]
-                if text == _NO_UUID and self.number("flags", place) & EXPIRY:
+                if text == _NO_UUID and self._has_no_id(place):
                     found.append("")
                 else:
                     found.append(f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}")
         return found
 
+    def _has_no_id(self, place: int) -> bool:
+        flags = self.number("flags", place)
+        return flags == EXPIRY or (flags == NOTE and self.number("link", place) == NO_LINK)
+
     def texts(self, column: Column, places: Sequence[int]) -> list[str]:
         """The same for any other column of texts."""
         if column.since > self.header.manifest.version:
             return [""] * len(places)
+        if column.name == "caller":
+            return self._callers(places)
         return self._texts(column.plural, f"{column.name}_ends", places)
 
-    def has_reference(self, places: Sequence[int], text: str) -> NDArray[np.bool_]:
-        """Whether each row at `places`, ascending or descending, has that reference."""
-        wanted, found = np.frombuffer(text.encode(), np.uint8), np.zeros(len(places), np.bool_)
+    def _callers(self, places: Sequence[int]) -> list[str]:
+        numbers: list[int] = [0] * len(places)
+        if width := self.header.sections["caller_numbers"].size // len(self):
+            numbers = []
+            for run in _runs(places):
+                first, last = min(run[0], run[-1]), max(run[0], run[-1])
+                cells = self._read("caller_numbers", first * width, (last + 1 - first) * width)
+                numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(run) - first].tolist()
+        used = sorted(set(numbers))
+        names = dict(zip(used, self._texts("callers", "caller_ends", used), strict=True))
+        return [names[number] for number in numbers]
+
+    def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
+        """Whether each row at `places`, ascending or descending, has an empty reference."""
         if not len(places) or not self.header.sections["reference_ends"].size:
-            return np.full(len(places), not text)
+            return np.full(len(places), True)
         first, last = min(places[0], places[-1]), max(places[0], places[-1])
         ends = np.frombuffer(self._read("reference_ends", 4 * first, 4 * (last + 1 - first)), "<u4").astype(np.int64)
         start = int.from_bytes(self._read("reference_ends", 4 * first - 4, 4), "little") if first else 0
-        starts = np.concatenate((np.array([start]), ends[:-1]))
-        at = np.asarray(places) - first
-        fitting = np.flatnonzero(ends[at] - starts[at] == len(wanted))
-        data = np.frombuffer(self._read("references", start, int(ends[-1]) - start), np.uint8)
-        characters = data[(starts[at[fitting]] - start)[:, np.newaxis] + np.arange(len(wanted))]
-        found[fitting] = (characters == wanted).all(axis=1)
+        found: NDArray[np.bool_] = np.diff(ends, prepend=start)[np.asarray(places) - first] == 0
         return found
 
     def failed_id(self, place: int) -> str:
         """Failed id number `place` of the segment."""
         return self._texts("failed", "failed_ends", (place,))[0]
+
+    def refusal(self, place: int) -> Refusal:
+        """Why that id failed."""
+        if self.header.manifest.version < CALLERS_VERSION:
+            return NO_REFUSAL
+        result, leg = _REFUSAL.unpack(self._read("refusals", place * _REFUSAL.size, _REFUSAL.size))
+        return Refusal(result, leg, self._texts("failed_callers", "failed_caller_ends", (place,))[0])
 
     def _texts(self, section: str, ends: str, places: Sequence[int]) -> list[str]:
         if not self.header.sections[section].size:

@@ -9,8 +9,11 @@ import struct
 from collections.abc import Iterator
 from typing import Final
 
+import numpy as np
 from crc32c import crc32c
+from numpy.typing import NDArray
 
+from raftpay.archive.reading import Reading
 from raftpay.errors import CorruptionError
 from raftpay.storage.background import Steps
 from raftpay.storage.disk import DiskFile
@@ -19,7 +22,6 @@ PAGE_BYTES: Final = 4096
 _CRC: Final = struct.Struct("<I")
 CONTENT_BYTES: Final = PAGE_BYTES - _CRC.size
 _PART_PAGES: Final = 256
-_KEPT_PAGES: Final = 16
 _STEP_PAGES: Final = 64
 
 
@@ -57,6 +59,19 @@ def _crc_of(content: bytes | memoryview, number: int, first_crc: int) -> int:
     return crc32c(content, (first_crc + number) & 0xFFFFFFFF if number else 0)
 
 
+def _first_crc_of(start: bytes) -> int:
+    """Of a file that begins with this section."""
+    return crc32c(start[:CONTENT_BYTES].ljust(CONTENT_BYTES, b"\0"))
+
+
+def checked(pages: NDArray[np.uint8], first: int, start: bytes) -> bytes:
+    """Sets the crc in each row. first: the number of the first page, above 0. start: the file's first section."""
+    view, first_crc = memoryview(pages.reshape(-1).data), _first_crc_of(start)
+    for number, at in enumerate(range(0, len(view), PAGE_BYTES), first):
+        _CRC.pack_into(view, at + CONTENT_BYTES, _crc_of(view[at : at + CONTENT_BYTES], number, first_crc))
+    return view.tobytes()
+
+
 def page_multiple(size: int) -> int:
     """The content size, in bytes, of the pages needed for `size` bytes."""
     return -(-size // CONTENT_BYTES) * CONTENT_BYTES
@@ -70,12 +85,12 @@ class PageDamagedError(CorruptionError):
         self.name = name
 
 
-def check_pages(file: DiskFile) -> Steps:
+def check_pages(file: DiskFile, step_pages: int = _STEP_PAGES) -> Steps:
     """Read and verify all pages, in steps. Raises PageDamagedError."""
     pages = PagedFile(file)
     count, rest = divmod(file.size(), PAGE_BYTES)
-    for first in range(0, count, _STEP_PAGES):
-        step = min(_STEP_PAGES, count - first)
+    for first in range(0, count, step_pages):
+        step = min(step_pages, count - first)
         pages.read(step * CONTENT_BYTES, first * CONTENT_BYTES)
         yield
     if rest:
@@ -83,33 +98,33 @@ def check_pages(file: DiskFile) -> Steps:
 
 
 class PagedFile:
-    """Reads what `Paged` wrote; raises PageDamagedError. Caches a few pages, because a row takes several reads."""
+    """Reads what `Paged` wrote; raises PageDamagedError. Single pages go through the cache of `reading`.
 
-    def __init__(self, file: DiskFile) -> None:
-        self._file = file
-        self._kept: dict[int, bytes] = {}
-        # The crc of the first page, once read.
-        self._first_crc: int | None = None
+    start: the file's first section, if it is known. The pages of any other file are then corrupt.
+    """
+
+    def __init__(self, file: DiskFile, reading: Reading | None = None, *, start: bytes | None = None) -> None:
+        self._file, self._reading, self._owner = file, reading or Reading(0), object()
+        # The crc of the first page, once known.
+        self._first_crc = None if start is None else _first_crc_of(start)
 
     def read(self, size: int, offset: int) -> bytes:
         if not size:
             return b""
         first, start = divmod(offset, CONTENT_BYTES)
         if start + size <= CONTENT_BYTES:
-            content = self._kept.get(first)
-            if content is None:
-                if len(self._kept) == _KEPT_PAGES:
-                    del self._kept[next(iter(self._kept))]
-                content = self._kept[first] = self._pages(first, 1)
-            return content[start : start + size]
+            return self._reading.page(self._owner, first, self._pages)[start : start + size]
         count = -(-(start + size) // CONTENT_BYTES)
         return self._pages(first, count)[start : start + size]
 
-    def _pages(self, first: int, count: int) -> bytes:
+    def page(self, number: int) -> bytes:
+        return self._reading.page(self._owner, number, self._pages)
+
+    def _pages(self, first: int, count: int = 1) -> bytes:
         if self._first_crc is None and first > 0:
             self._pages(0, 1)
         try:
-            data = self._file.pread(count * PAGE_BYTES, first * PAGE_BYTES)
+            data = self._reading.pread(self._file, count * PAGE_BYTES, first * PAGE_BYTES)
         except CorruptionError as error:
             raise PageDamagedError(self._file.name, first) from error
         if count == 1 and first and len(data) == PAGE_BYTES:

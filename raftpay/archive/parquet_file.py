@@ -2,7 +2,7 @@
 
 Numbers are stored as differences, in as few bits as each 32 of them need; texts one after the other, compressed, after
 their lengths. Each row group has the least and the greatest value of every column, so queries need not read all groups.
-DuckDB reads the files (parquet.py), and so does anything else that knows Parquet.
+parquet_read.py reads the files, and so do DuckDB and anything else that knows Parquet.
 
 The format: https://parquet.apache.org/docs/file-format/ (numbers in comments are those of parquet.thrift).
 """
@@ -21,9 +21,9 @@ from raftpay.archive.thrift import FALSE, Value, array, binary, int8, int32, int
 
 # About 4 groups per segment that can be read separately.
 ROW_GROUP_ROWS: Final = 32_768
-_MAGIC: Final = b"PAR1"
+MAGIC: Final = b"PAR1"
 # The writer's own version, not the release's: the same rows then give the same bytes until this module changes.
-_AUTHOR: Final = b"raftpay version 0.2.0"
+AUTHOR: Final = b"raftpay version 0.2.0"
 # Higher levels take several times as long and save nothing.
 _ZSTD_LEVEL: Final = 1
 _BLOCK: Final = 128
@@ -105,7 +105,7 @@ def parquet_file(columns: Columns, about: Mapping[str, str]) -> bytes:
         **{name: _TextColumn(columns.texts[name]) for name in columns.table.texts},
         **{name: _NumberColumn(columns.numbers[name], dtype) for name, dtype in columns.table.numbers.items()},
     }
-    parts, size = [_MAGIC], len(_MAGIC)
+    parts, size = [MAGIC], len(MAGIC)
     groups: list[Value] = []
     for start in range(0, len(columns), ROW_GROUP_ROWS):
         rows = slice(start, min(start + ROW_GROUP_ROWS, len(columns)))
@@ -130,12 +130,12 @@ def parquet_file(columns: Columns, about: Mapping[str, str]) -> bytes:
             3: int64(len(columns)),
             4: array(groups),
             5: array([struct({1: binary(key.encode()), 2: binary(value.encode())}) for key, value in about.items()]),
-            6: binary(_AUTHOR),
+            6: binary(AUTHOR),
             # Least and greatest follow the order of the type.
             7: array([struct({1: struct({})})] * len(stored)),
         }
     )
-    return b"".join([*parts, foot, len(foot).to_bytes(4, "little"), _MAGIC])
+    return b"".join([*parts, foot, len(foot).to_bytes(4, "little"), MAGIC])
 
 
 def _chunk(name: str, column: _NumberColumn | _TextColumn, page: _Page, place: int) -> Value:

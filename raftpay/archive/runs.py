@@ -1,84 +1,191 @@
-"""The runs of the id index on disk, so that a start can read them instead of rebuilding them.
+"""A run: the part of the index for some consecutive segments, in a file that never changes. This module reads it;
+run_writing.py writes it.
 
-They belong to this node only and are not part of the state: if missing or corrupt, they are rebuilt from the segments.
-A file is the run's header and its two columns, in checked pages; its name says which segments it covers.
+An entry is a fingerprint and an *ordinal*. Ordinals count the rows and then the failed ids of each segment, over the
+whole history; a run stores them less its base. The file is made of checked pages (pages.py):
+
+| part | has |
+| --- | --- |
+| head | what `Head` says, from which the size of each other part follows |
+| filter | see filters.py |
+| levels | a B-tree: all entries in order; then the first entry of each of those pages; and so on, up to one page |
+
+Runs belong to this node only and are not part of the state: if missing or corrupt, they are rebuilt from the segments.
 """
 
 import re
 import struct
-from collections.abc import Iterable
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator
+from mmap import mmap
 from typing import Final
 
-import numpy as np
-from numpy.typing import NDArray
+import msgspec
+from crc32c import crc32c
 
+from raftpay import native
+from raftpay.archive import filters
 from raftpay.archive.chain import DERIVED_FOLDER
-from raftpay.archive.ids import Key, Run, lasting
-from raftpay.archive.pages import CONTENT_BYTES, Paged, PagedFile, page_multiple
+from raftpay.archive.filters import BLOCK_BYTES, BLOCKS_PER_PAGE, KEYS_PER_BLOCK, Shape
+from raftpay.archive.keys import Bounds
+from raftpay.archive.pages import CONTENT_BYTES, PageDamagedError, PagedFile
+from raftpay.archive.reading import Reading
 from raftpay.errors import CorruptionError
-from raftpay.storage.disk import Disk
+from raftpay.storage.disk import DiskFile
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+# A page has so many fingerprints of 8 bytes, then as many offsets of 4.
+PAGE_ENTRIES: Final = CONTENT_BYTES // 12
+OFFSETS_START: Final = 8 * PAGE_ENTRIES
+# Offsets have 32 bits.
+ORDINALS_MAX: Final = 2**32 - 1
 _NAME: Final = re.compile(rf"{DERIVED_FOLDER}/ids-([0-9]{{8,}})-([0-9]{{8,}})\.run")
 _MAGIC: Final = b"raftpayI"
-# magic, version, seed of the key, first and last segment, base, count, then the digest of the last segment
-_HEAD: Final = struct.Struct("<8sIQQQQQ32s")
-_READ_PAGES: Final = 256
+_START: Final = struct.Struct("<8sII")
 
 
-def run_name(run: Run) -> str:
-    return f"{DERIVED_FOLDER}/ids-{run.segments[0]:08d}-{run.segments[1]:08d}.run"
+def run_name(segments: range) -> str:
+    return f"{DERIVED_FOLDER}/ids-{segments[0]:08d}-{segments[-1]:08d}.run"
 
 
-def segments_of(name: str) -> tuple[int, int] | None:
+def segments_of(name: str) -> range | None:
     """The segments that a file with this name covers; None for another kind of file."""
     match = _NAME.fullmatch(name)
-    return None if match is None else (int(match[1]), int(match[2]))
+    return None if match is None else range(int(match[1]), int(match[2]) + 1)
 
 
-def encode_run(run: Run, key: Key, digest: bytes) -> Paged:
-    """The file. digest: the last segment's, which reveals a run of another history."""
-    head = _HEAD.pack(_MAGIC, FORMAT_VERSION, key.seed, *run.segments, run.base, len(run), digest)
-    columns = (run.fingerprints.astype("<u8", copy=False), run.offsets.astype("<u4", copy=False))
-    return Paged(head, *(memoryview(column.view(np.uint8).data) for column in columns))
+class Head(msgspec.Struct, frozen=True, array_like=True):
+    """seed: of the fingerprints. first, last: its segments. digest: the last one's, which reveals another history.
 
-
-def read_run(disk: Disk, name: str) -> tuple[Run, int, bytes]:
-    """The run, the seed of its key, and the digest of its last segment. Raises CorruptionError."""
-    file = disk.open(name)
-    try:
-        pages = PagedFile(file)
-        magic, version, seed, first, last, base, count, digest = _HEAD.unpack(pages.read(_HEAD.size, 0))
-        if magic != _MAGIC or version != FORMAT_VERSION:
-            raise CorruptionError(f"{name}: not a run of the id index, or one of another version")
-        if file.size() < 12 * count:
-            raise CorruptionError(f"{name}: {file.size()} bytes cannot hold {count} ids")
-        start = page_multiple(_HEAD.size)
-        fingerprints = lasting(count, np.uint64).view("<u8")
-        offsets = lasting(count, np.uint32).view("<u4")
-        for column, at in ((fingerprints, start), (offsets, start + page_multiple(8 * count))):
-            _read_into(column.view(np.uint8), pages, at)
-    finally:
-        file.close()
-    return Run((first, last), base, fingerprints, offsets), seed, digest
-
-
-def _read_into(column: NDArray[np.uint8], pages: PagedFile, offset: int) -> None:
-    step = _READ_PAGES * CONTENT_BYTES
-    for place in range(0, len(column), step):
-        data = pages.read(min(step, len(column) - place), offset + place)
-        column[place : place + len(data)] = np.frombuffer(data, np.uint8)
-
-
-def covering(names: Iterable[str], count: int) -> list[str]:
-    """Chooses the files that together cover segments 0 to `count` - 1, or as many as possible, each once and without a
-    gap.
+    base, end: its ordinals are in [base, end). count: of its entries.
+    id_keys, other_keys: at most so many different fingerprints. bounds: of its ids.
     """
-    spans = {span: name for name in names if (span := segments_of(name)) is not None and span[1] < count}
-    chosen: list[str] = []
-    next_segment = 0
-    while found := [span for span in spans if span[0] == next_segment]:
-        span = max(found)
-        chosen.append(spans[span])
-        next_segment = span[1] + 1
-    return chosen
+
+    seed: int
+    first: int
+    last: int
+    digest: bytes
+    base: int
+    end: int
+    count: int
+    id_keys: int
+    other_keys: int
+    bounds: Bounds
+
+    def encode(self) -> bytes:
+        body = msgspec.msgpack.encode(self)
+        return _START.pack(_MAGIC, FORMAT_VERSION, len(body)) + body
+
+
+def read_head(file: DiskFile) -> Head:
+    """Raises CorruptionError, also for another version: such a file is rebuilt like a corrupt one."""
+    pages = PagedFile(file)
+    magic, version, length = _START.unpack(pages.read(_START.size, 0))
+    if magic != _MAGIC or version != FORMAT_VERSION:
+        raise CorruptionError(f"{file.name}: not a run of the index, or one of another version")
+    return msgspec.msgpack.decode(pages.read(length, _START.size), type=Head)
+
+
+class Layout:
+    """Where the parts of a run are. levels: the first page and the number of entries of each, from the leaves up."""
+
+    def __init__(self, head: Head) -> None:
+        encoded = head.encode()
+        page = -(-len(encoded) // CONTENT_BYTES)
+        id_blocks, other_blocks = (keys // KEYS_PER_BLOCK + 1 for keys in (head.id_keys, head.other_keys))
+        self.filter = Shape(id_blocks, other_blocks, page, crc32c(encoded))
+        page += -(-(id_blocks + other_blocks) // BLOCKS_PER_PAGE)
+        self.levels: list[tuple[int, int]] = []
+        count = head.count
+        while count:
+            self.levels.append((page, count))
+            pages = -(-count // PAGE_ENTRIES)
+            page, count = page + pages, pages if pages > 1 else 0
+        self.pages = page
+
+
+class Run:
+    """Reads a run, within `Reading.do`. Raises PageDamagedError if the file is missing or differs from what was
+    written. open_file: returns it, or None.
+
+    memory: for the blocks of the filter that have been read, if the cache has room for them.
+    has_bad_filter: whether a block was found corrupt. Its keys may then all be in the run, which is no error.
+    """
+
+    def __init__(self, head: Head, reading: Reading, open_file: Callable[[str], DiskFile | None]) -> None:
+        self.head, self.layout = head, Layout(head)
+        self.segments = range(head.first, head.last + 1)
+        self.name = run_name(self.segments)
+        self.memory: mmap | None = None
+        self.has_bad_filter = False
+        self._reading, self._open_file = reading, open_file
+        self._opened: tuple[DiskFile, PagedFile] | None = None
+        self._shape = (*self.layout.filter,)
+
+    @property
+    def filter_bytes(self) -> int:
+        """What `memory` would take."""
+        return self.layout.filter.id_blocks * BLOCK_BYTES
+
+    def close(self) -> None:
+        """The next read opens the file again."""
+        opened, self._opened = self._opened, None
+        if opened is not None:
+            opened[0].close()
+
+    def _open(self) -> tuple[DiskFile, PagedFile]:
+        if self._opened is None:
+            file = self._open_file(self.name)
+            if file is None:
+                raise PageDamagedError(self.name, 0)
+            self._opened = file, PagedFile(file, self._reading, start=self.head.encode())
+        return self._opened
+
+    def sift(self, prints: "array[int]", places: "array[int]") -> "array[int]":
+        """Those of the places whose fingerprints may be in the run, in any order."""
+        sift = native.sealing.sift if native.IS_COMPILED else filters.sift
+        found = sift(prints, places, self._shape, self.memory, self._blocks)
+        self.has_bad_filter |= found is None
+        return places if found is None else found
+
+    def _blocks(self, offsets: "array[int]") -> bytes:
+        try:
+            data = self._reading.gather(self._open()[0], offsets, BLOCK_BYTES)
+        except CorruptionError:
+            data = b""
+        # Zeros are no block.
+        return data if len(data) == len(offsets) * BLOCK_BYTES else bytes(len(offsets) * BLOCK_BYTES)
+
+    def ordinals(self, fingerprint: int, among: range) -> Iterator[int]:
+        """The ordinals among these that the fingerprint leads to, in their order: ascending or descending."""
+        head = self.head
+        if not head.count:
+            return
+        place = self._place_of(fingerprint, among.start + (among.step < 0) - head.base) - (among.step < 0)
+        while 0 <= place < head.count:
+            number, at = divmod(place, PAGE_ENTRIES)
+            prints, offsets = self._page(0, number)
+            while 0 <= at < len(prints):
+                if prints[at] != fingerprint or head.base + offsets[at] not in among:
+                    return
+                yield head.base + offsets[at]
+                at += among.step
+            place = number * PAGE_ENTRIES + at
+
+    def _place_of(self, fingerprint: int, offset: int) -> int:
+        """How many entries are less than this one."""
+        place = 0
+        for level in range(len(self.layout.levels) - 1, -1, -1):
+            prints, offsets = self._page(level, place)
+            at = bisect_left(prints, fingerprint)
+            if at < len(prints) and prints[at] == fingerprint:
+                at = bisect_left(offsets, offset, at, bisect_right(prints, fingerprint, at))
+            place = place * PAGE_ENTRIES + (max(0, at - 1) if level else at)
+        return place
+
+    def _page(self, level: int, number: int) -> tuple[memoryview, memoryview]:
+        first, count = self.layout.levels[level]
+        view = memoryview(self._open()[1].page(first + number))
+        count = min(PAGE_ENTRIES, count - number * PAGE_ENTRIES)
+        return view[: 8 * count].cast("Q"), view[OFFSETS_START : OFFSETS_START + 4 * count].cast("I")

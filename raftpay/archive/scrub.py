@@ -1,6 +1,6 @@
 """Scrubbing sealed history: whether files still have the bytes that were read back when they were sealed.
 
-The expected hash of each segment file is in the header of its lookup file, which is in memory; derived files have a crc
+The expected hash of each segment file is in memory (catalog.py); derived files have a crc
 in each page. The work comes in steps, for a thread off the event loop.
 """
 

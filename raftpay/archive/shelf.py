@@ -4,6 +4,7 @@ A segment counts if all its files are there and it has the digest of the one bef
 here; `Archive` and deep.py compare it with the digest.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
@@ -33,7 +34,9 @@ class Shelf:
 
     def manifests_after(self, number: int, previous: bytes) -> Iterator[Manifest]:
         """The manifests that continue a chain of `number` segments, the last of which has the digest `previous`."""
-        lying = segments_in(f"{FOLDER}/{name}" for name in self._disk.list(FOLDER))
+        names = self._disk.list(FOLDER)
+        # They are sorted, and begin with their segment's number.
+        lying = segments_in(f"{FOLDER}/{name}" for name in names[bisect_left(names, f"{number:08d}") :])
         while (manifest := self._next(lying.get(number, _NOTHING), number, previous)) is not None:
             yield manifest
             number, previous = number + 1, manifest.digest

@@ -17,18 +17,16 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from raftpay.archive.chain import Manifest, file_name
-from raftpay.archive.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFERS, SegmentColumns
+from raftpay.archive.chain import Manifest
+from raftpay.archive.columns import TABLES, SegmentColumns
 from raftpay.archive.parquet import column_types, quoted, rows_of
 from raftpay.archive.sql_times import in_utc
+from raftpay.archive.sql_views import VIEWS, segments_view, views
 from raftpay.errors import CorruptionError, QueryError
-from raftpay.ledger.row import LATER_COLUMNS
-from raftpay.ledger.transfers import EXPIRY, PENDING, POST, REVERSAL, TARGETED, VOID
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
 
-VIEWS: Final = ("transfers", "postings", "accounts", "failed", "segments")
 DAMAGE_ADVICE: Final = (
     "`raftpay check --deep` shows what is corrupt. A running node repairs it with its next scrub; "
     "until then, ask another node"
@@ -37,16 +35,6 @@ _HINT: Final = f"\nThere are {', '.join(VIEWS)}; `DESCRIBE transfers` names colu
 _MEMORY_MAX: Final = "2GB"
 _FETCHED_ROWS: Final = 1024
 _INTERRUPTED_EVERY_S: Final = 0.05
-_KIND: Final = (
-    f"CASE WHEN t.flags & {EXPIRY} != 0 THEN 'expiry' WHEN t.flags & {PENDING} != 0 THEN 'pending' "
-    f"WHEN t.flags & {POST} != 0 THEN 'post' WHEN t.flags & {VOID} != 0 THEN 'void' "
-    f"WHEN t.flags & {REVERSAL} != 0 THEN 'reversal' ELSE 'transfer' END"
-)
-# What changed hands: a pending transfer only reserves its amount, a void or an expiry only releases it.
-_MOVED: Final = f"CASE WHEN t.flags & {PENDING | VOID | EXPIRY} != 0 THEN 0 ELSE t.amount END"
-# Segments of older versions lack these columns. They come last, so that `SELECT *` keeps its order.
-_LATER: Final = [column for column in LATER_COLUMNS if column.is_sealed]
-_OWN_BALANCES: Final = tuple(name.removeprefix("debit_") for name in BALANCES[:4])
 
 # The query and statement nodes that a query may contain, and the functions that may stand for a table.
 _NODES: Final = ("SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE", "CTE_NODE")
@@ -86,10 +74,10 @@ def ask(root: Path, manifests: Sequence[Manifest], query: str, recent: Sequence[
         tree = _parsed(connection, query)
         _load(connection, recent)
         # First without the files, whose scans DuckDB 2.0 cannot describe in a plan. The types are the same.
-        for view in (*_views(root, ()), _segments(manifests)):
+        for view in (*views(root, ()), segments_view(manifests)):
             connection.execute(view)
         exact = _interruptible(connection, lambda: in_utc(connection, query, tree))
-        for view in _views(root, manifests):
+        for view in views(root, manifests):
             connection.execute(view)
         return _interruptible(connection, lambda: _answer(connection, exact, files))
     except duckdb.Error as error:
@@ -213,66 +201,3 @@ def _distinct(names: Sequence[str]) -> list[str]:
         seen[name] = seen.get(name, 0) + 1
         distinct.append(name if seen[name] == 1 else f"{name}_{seen[name]}")
     return distinct
-
-
-def _views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
-    for table in TABLES:
-        files = [
-            quoted(str(root / file_name(manifest, table.name)))
-            for manifest in manifests
-            if table.name in manifest.tables
-        ]
-        # By name, so that the widest type of a column wins: links once had 32 bits.
-        # A folder such as env=prod is not a column.
-        options = "union_by_name = true, hive_partitioning = false"
-        sealed = f"SELECT * FROM read_parquet([{', '.join(files)}], {options}) UNION ALL BY NAME " if files else ""
-        yield f"CREATE OR REPLACE VIEW all_{table.name} AS {sealed}SELECT * FROM recent_{table.name}"
-    assert (TRANSFERS, ACCOUNTS, FAILED) == TABLES, "what follows names their columns"
-    yield (
-        f"CREATE OR REPLACE VIEW transfers AS SELECT t.row, t.id, {_KIND} AS kind, "
-        "d.id AS debit_account, c.id AS credit_account, "
-        f"t.amount, {_MOVED} AS moved, d.currency, t.code, t.reference, t.flags, "
-        f"CASE WHEN t.flags & {TARGETED} != 0 THEN t.link END AS target_row, t.target_amount, t.timeout_s, "
-        f"t.timestamp, make_timestamp_ns(t.timestamp) AS time, {', '.join(f't.{name}' for name in BALANCES)}"
-        f"{''.join(f', coalesce(t.{column.name}, {column.default!r}) AS {column.name}' for column in _LATER)} "
-        "FROM all_transfers t JOIN all_accounts d ON d.row = t.debit JOIN all_accounts c ON c.row = t.credit"
-    )
-    yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
-    last = ", ".join(f"arg_max({name}, row) AS {name}" for name in _OWN_BALANCES)
-    balances = ", ".join(f"coalesce(p.{name}, 0) AS {name}" for name in _OWN_BALANCES)
-    sides = " UNION ALL ".join(
-        f"SELECT row, {side} AS number, {', '.join(f'{side}_{name} AS {name}' for name in _OWN_BALANCES)} "
-        "FROM all_transfers"
-        for side in ("debit", "credit")
-    )
-    yield (
-        "CREATE OR REPLACE VIEW accounts AS SELECT a.row AS number, a.id, a.currency, a.code, a.reference, a.flags, "
-        "a.overdraft_limit, a.created_at, make_timestamp_ns(a.created_at) AS created, "
-        f"coalesce(p.entries, 0) AS entries, {balances} FROM all_accounts a "
-        f"LEFT JOIN (SELECT number, count(*) AS entries, {last} FROM ({sides}) GROUP BY number) p ON p.number = a.row"
-    )
-    yield "CREATE OR REPLACE VIEW failed AS SELECT row AS number, id FROM all_failed"
-
-
-def _side(side: str, other: str) -> str:
-    balances = ", ".join(f"{side}_{name} AS {name}" for name in _OWN_BALANCES)
-    change = "-moved" if side == "debit" else "moved"
-    return (
-        f"SELECT row, id AS transfer_id, kind, {side}_account AS account, '{side}' AS direction, "
-        f"{other}_account AS other_account, amount, {change} AS change, currency, code, reference, timestamp, time, "
-        f"{balances} FROM transfers"
-    )
-
-
-def _segments(manifests: Sequence[Manifest]) -> str:
-    names = "number, first_row, rows, failed, accounts, time, digest"
-    if not manifests:
-        nulls = ", ".join(f"NULL AS {name}" for name in names.split(", "))
-        return f"CREATE VIEW segments AS SELECT {nulls} WHERE false"
-    lines = [
-        f"({manifest.number}, {manifest.rows.first}, {manifest.rows.count}, "
-        f"{manifest.failed.count}, {manifest.accounts.count}, "
-        f"make_timestamp_ns({manifest.time}), '{manifest.digest.hex()}')"
-        for manifest in manifests
-    ]
-    return f"CREATE VIEW segments AS SELECT * FROM (VALUES {', '.join(lines)}) AS s({names})"

@@ -1,10 +1,12 @@
-"""Thrift's compact protocol, as far as the metadata of a Parquet file needs it. Only writes."""
+"""Thrift's compact protocol, as far as the metadata of a Parquet file needs it."""
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 # A value's type in the protocol, and its bytes.
 Value = tuple[int, bytes]
+# A struct that was read, by the numbers of its fields. Any: their types are those of the format.
+Fields = dict[int, Any]
 # As a field of a struct, a boolean is only its type.
 FALSE: Final[Value] = (2, b"")
 
@@ -54,3 +56,51 @@ def struct(fields: dict[int, Value]) -> Value:
         parts += (bytes([(number - last) << 4 | kind]), data)
         last = number
     return 12, b"".join(parts) + b"\0"
+
+
+class Reader:
+    """Reads what the functions above write. Raises IndexError or ValueError for anything else. at: the next byte."""
+
+    def __init__(self, data: bytes, at: int) -> None:
+        self._data, self.at = data, at
+
+    def _byte(self) -> int:
+        self.at += 1
+        return self._data[self.at - 1]
+
+    def varint(self) -> int:
+        number = 0
+        for shift in range(0, 70, 7):
+            byte = self._byte()
+            number |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                return number
+        raise ValueError("a number has more than 64 bits")
+
+    def zigzag(self) -> int:
+        number = self.varint()
+        return number >> 1 ^ -(number & 1)
+
+    def struct(self) -> Fields:
+        fields, number = Fields(), 0
+        while head := self._byte():
+            number += head >> 4
+            fields[number] = False if head & 15 == FALSE[0] else self._value(head & 15)
+        return fields
+
+    def _value(self, kind: int) -> object:
+        match kind:
+            case 3:
+                return self._byte()
+            case 5 | 6:
+                return self.zigzag()
+            case 8:
+                size = self.varint()
+                self.at += size
+                return self._data[self.at - size : self.at]
+            case 9:
+                head = self._byte()
+                return [self._value(head & 15) for _ in range(head >> 4 if head < 0xF0 else self.varint())]
+            case 12:
+                return self.struct()
+        raise ValueError(f"a value has the unknown type {kind}")

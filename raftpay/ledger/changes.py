@@ -133,7 +133,7 @@ class Changes:
             yield
             last = min(first + (EVENTS_PER_SLICE if chain else min(count, EVENTS_PER_SLICE)), self.extent.row)
             assert first < last, "the ledger has only whole chains"
-            for row in self._history.balanced_rows(first, last):
+            for row in (yield from self._history.balanced_rows(first, last)):
                 chain.append(row)
                 if not _is_linked(row.movement):
                     chains.append(chain)
@@ -208,7 +208,7 @@ class _Page:
             movement = row.movement
             self.at = Position(self.at.row + 1, self.at.account)
             if movement.flags == NOTE:
-                change = self._transaction(movement, chain) if movement.id else self._alteration(movement)
+                change = (yield from self._transaction(movement, chain)) if movement.id else self._alteration(movement)
             elif self._accounts.ids[movement.debit] == ACTS:
                 change = self._act(movement)
             else:
@@ -274,9 +274,10 @@ class _Page:
             _is_linked(movement),
         )
 
-    def _transaction(self, note: Movement, chain: Sequence[BalancedRow]) -> Change | None:
-        # A reader may resume between two legs.
-        legs = chain[:-1] if chain[0].movement.row == note.link else self._history.balanced_rows(note.link, note.row)
+    def _transaction(self, note: Movement, chain: Sequence[BalancedRow]) -> Slices[Change | None]:
+        legs = chain[:-1]
+        if chain[0].movement.row != note.link:  # The reader has resumed between two legs.
+            legs = yield from self._history.balanced_rows(note.link, note.row)
         records = [self._queries.record_of(leg.movement, _KINDS[leg.movement.flags & KINDS][1]) for leg in legs]
         whole = transaction_of(note, legs, records, self._prefix)
         if whole is None:

@@ -5,7 +5,7 @@ depends on where the base is. queries.py calls this; ledger.py calls `recall` be
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Final
 
@@ -15,6 +15,7 @@ from raftpay.ledger.books import Books
 from raftpay.ledger.recent import RecentHistory
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, FailedId, RowQuery, SealedHistory
+from raftpay.ledger.searching import search
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import Command, CreateTransfers
 
@@ -27,21 +28,28 @@ class NothingSealed:
 
     segments: Final = 0
 
-    def may_contain(self, ids: Sequence[str], *, segments: int) -> list[str]:
+    def may_contain(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
+        yield from ()
         return []
 
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, Movement | FailedId]]:
         yield from ()
         return {}
 
-    def end_before(self, time: int) -> int:
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, Sequence[Movement]]]:
+        yield from ()
+        return {}
+
+    def end_before(self, time: int) -> Slices[int]:
+        yield from ()
         return 0
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[Movement]]:
         yield from ()
         return ()
 
-    def balanced_rows(self, first: int, last: int) -> Sequence[BalancedRow]:
+    def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
+        yield from ()
         return ()
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
@@ -105,7 +113,7 @@ class History:
     def _find_forgotten(self, ids: Sequence[str]) -> Slices[dict[str, Movement | FailedId]]:
         """What the sealed history has for these ids in dropped blocks."""
         books, transfers = self._books, self._books.transfers
-        suspects = self._sealed.may_contain(ids, segments=transfers.base_segment)
+        suspects = yield from self._sealed.may_contain(ids, segments=transfers.base_segment)
         if not suspects:
             return {}
         # Recalled ids do not count as known: the next command may forget them during this read.
@@ -121,18 +129,22 @@ class History:
 
     # By row.
 
-    def rows_between(self, time_from: int, time_to: int) -> tuple[int, int]:
+    def targeting(self, rows: Sequence[int]) -> Slices[Mapping[int, Sequence[Movement]]]:
+        """For each of the rows, those that post, void, expire or reverse it, in the blocks that are dropped by now."""
+        return self._sealed.targeting(rows, end=self._books.transfers.blocks[0].first)
+
+    def rows_between(self, time_from: int, time_to: int) -> Slices[tuple[int, int]]:
         """The rows [first, end) that may lie within these times."""
         if self._books.transfers.is_overtaken:
             return self._books.transfers.first_number, len(self._books.transfers)
-        return self._end_before(time_from), self._end_before(time_to + 1)
+        return (yield from self._end_before(time_from)), (yield from self._end_before(time_to + 1))
 
-    def _end_before(self, time: int) -> int:
+    def _end_before(self, time: int) -> Slices[int]:
         end = self._recent.end_before(time)
         base, first = self._books.transfers.base, self._books.transfers.first_number
         if end is not None:
             return end
-        return first if base == first else min(base, self._sealed.end_before(time))
+        return first if base == first or time <= 0 else min(base, (yield from self._sealed.end_before(time)))
 
     def rows(self, query: RowQuery) -> Slices[list[Movement]]:
         """The matching rows, sealed and recent."""
@@ -141,14 +153,21 @@ class History:
             rest = structs.replace(part, limit=query.limit - len(found))
             if rest.limit and is_sealed:
                 found.extend((yield from self._sealed.rows(rest, self._books.accounts.currencies)))
+            elif rest.limit and rest.is_keyed:
+                found.extend(islice(search(self._books, rest), rest.limit))
             elif rest.limit:
                 found.extend(self._recent.rows(rest))
         return found
 
-    def balanced_rows(self, first: int, last: int) -> Sequence[BalancedRow]:
+    def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
         """All rows [first, last), expiries included."""
-        base = min(max(first, self._books.transfers.base), last)
-        return [*self._sealed.balanced_rows(first, base), *self._recent.balanced_rows(base, last)]
+        found: list[BalancedRow] = []
+        for part, is_sealed in self._parts(RowQuery(first, last, last - first)):
+            if is_sealed:
+                found += yield from self._sealed.balanced_rows(part.first, part.last)
+            else:
+                found += self._recent.balanced_rows(part.first, part.last)
+        return found
 
     def _parts(self, query: RowQuery) -> Iterator[tuple[RowQuery, bool]]:
         """Splits the query at the base, in the order of the answer. Yields each part, and whether it is for the sealed

@@ -150,7 +150,7 @@ class Queries:
                 found.append(None)
                 continue
             yield
-            legs = self._all.balanced_rows(note.link, note.row)
+            legs = yield from self._all.balanced_rows(note.link, note.row)
             records = yield from self._records([leg.movement for leg in legs])
             found.append(transaction_of(note, legs, records, prefix))
         return found
@@ -185,7 +185,7 @@ class Queries:
         check_limit(query.limit)
         newest_first, limit = query.newest_first, min(query.limit, TRANSFERS_PER_PAGE_MAX)
         cursor = read_cursor(query.cursor, _TRANSFERS, newest_first=newest_first)
-        span = self._all.rows_between(query.time_from, query.time_to)
+        span = yield from self._all.rows_between(query.time_from, query.time_to)
         span = _resumed(span, cursor, newest_first=newest_first)
         asked, rest = _row_query(query, span, limit if not prefix else TRANSFERS_PER_PAGE_MAX)
         rows = yield from self._all.rows(asked)

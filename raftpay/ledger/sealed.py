@@ -21,10 +21,12 @@ from typing import Protocol
 
 from msgspec import Struct
 
+from raftpay.ledger.metadata import pairs_of, text_of
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.records import Direction
 from raftpay.ledger.row import Cells, Movement
 from raftpay.ledger.slices import Slices
+from raftpay.ledger.transfers import EXPIRY, NOTE
 from raftpay.ledger.types import TIME_MAX
 
 # The four balances of an account in their fixed order: debits pending and posted, credits pending and posted.
@@ -50,7 +52,9 @@ class RowQuery(Struct, frozen=True):
     time_from, time_to: nanoseconds, inclusive.
     with_balances: whether AccountRow.balances are needed; if not, they may be anything.
 
-    The expiry of a pending transfer (flags == EXPIRY) never matches.
+    metadata: a key and its value, which the row must have. Not set in queries about one account.
+
+    Expiries and notes never match.
     """
 
     first: int
@@ -64,6 +68,29 @@ class RowQuery(Struct, frozen=True):
     time_from: int = 0
     time_to: int = TIME_MAX
     with_balances: bool = False
+    metadata: tuple[str, str] | None = None
+
+    @property
+    def is_keyed(self) -> bool:
+        """Whether an index leads to its rows, so that its range may be all of history."""
+        return bool(self.reference or self.metadata)
+
+    @property
+    def pair_text(self) -> str:
+        """`metadata` as it stands in a cell."""
+        assert self.metadata is not None
+        return text_of(dict((self.metadata,)))[1:-1]
+
+    def is_met_by(self, row: Movement, currencies: Sequence[str]) -> bool:
+        """Whether the row matches, wherever it is. currencies: by account."""
+        return (
+            not row.flags & (EXPIRY | NOTE)
+            and self.reference in (None, row.reference)
+            and self.code in (None, row.code)
+            and (self.currency is None or self.currency == currencies[row.debit])
+            and self.time_from <= row.timestamp <= self.time_to
+            and (not self.metadata or self.metadata in pairs_of(row.metadata).items())
+        )
 
 
 class AccountRow(Struct, frozen=True, gc=False):
@@ -102,29 +129,34 @@ class SealedHistory(Protocol):
     def segments(self) -> int:
         """How many segments are sealed, from number 0 without a gap. The ledger drops no others."""
 
-    def may_contain(self, ids: Sequence[str], *, segments: int) -> list[str]:
+    def may_contain(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
         """Those ids that may be in the first `segments` segments, as transfers or failed ids. Never omits one that is
         there. No id is empty.
 
-        Called once per command with all its ids, and nearly always finds nothing. So it must look only in memory and,
-        in batches, take half a microsecond per id. That also holds when a ledger restarted from a snapshot applies
+        Called once per command with all its ids, and nearly always finds nothing. So in batches it must take about a
+        microsecond per id. That also holds when a ledger restarted from a snapshot applies
         entries that are in later segments: all their ids are sealed, and none may be searched for.
         """
 
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, Movement | FailedId]]:
         """What is sealed under these ids; unknown ids are absent. Reads a few files per slice."""
 
-    def end_before(self, time: int) -> int:
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, Sequence[Movement]]]:
+        """For each of the rows, those before row `end` that post, void, expire or reverse it, ascending. Rows that have
+        none are absent.
+        """
+
+    def end_before(self, time: int) -> Slices[int]:
         """The row after the last sealed one with a timestamp before `time`; the first row if there is none. Called only
         while timestamps ascend with the rows.
         """
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[Movement]]:
-        """The matching rows. The ledger never asks for a range of more than some ten thousand rows. currencies: of all
-        accounts, by row.
+        """The matching rows. Unless the query is keyed, the ledger never asks for a range of more than some ten
+        thousand rows. currencies: of all accounts, by row.
         """
 
-    def balanced_rows(self, first: int, last: int) -> Sequence[BalancedRow]:
+    def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
         """All rows [first, last), expiries included. The ledger asks for a few hundred at most."""
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:

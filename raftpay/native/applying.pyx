@@ -69,7 +69,6 @@ cdef extern from "Python.h":
 
 cdef enum:
     ID_LENGTH_MAX = 64
-    ID_WORDS_MAX = 8  # of 8 bytes
     REFERENCE_LENGTH_MAX = 140
     METADATA_PAIRS_MAX = 16
     METADATA_KEY_LENGTH_MAX = 40

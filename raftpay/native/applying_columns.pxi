@@ -181,21 +181,17 @@ cdef class Texts:
             raise IndexError(f"text {key} of {len(self)}")
         return self.text(place)
 
-    def fingerprints(self, array key not None):
-        """Those of archive.ids.Key, for ids of at most 64 characters. key: its `numbers`."""
-        assert key.ob_descr.itemsize == 8 and Py_SIZE(key) == 2 * ID_WORDS_MAX + 1
-        cdef const uint64 *numbers = key.data.as_ulonglongs
-        cdef array found = clone(_INT64, len(self), zero=False)
-        cdef uint64 total, mixed
-        cdef Py_ssize_t place, word, size
-        for place in range(len(self)):
-            size, total = self.end(place) - self.start(place), 0
-            for word in range(min((size + 7) // 8, ID_WORDS_MAX)):
-                mixed = _word(self.at(place), size, 8 * word) * numbers[word]
-                total += (mixed ^ mixed >> 32) * numbers[ID_WORDS_MAX + word]
-            total = (total ^ total >> 32) * numbers[2 * ID_WORDS_MAX]
-            found.data.as_longlongs[place] = total ^ total >> 32
-        return found
+    def extend_utf8(self, bytes data not None, array ends not None):
+        """The inverse of `utf8` and `ends`. Raises ValueError if these do not fit together."""
+        assert ends.ob_descr.itemsize == 8
+        cdef Py_ssize_t place, start = 0, end
+        self.reserve(len(data))
+        for place in range(len(ends)):
+            end = ends.data.as_longlongs[place]
+            if not start <= end <= len(data):
+                raise ValueError("a text ends outside of the data")
+            self.add(Span(<const char *>data + start, end - start))
+            start = end
 
     def __eq__(self, other):
         return self[:] == list(other)

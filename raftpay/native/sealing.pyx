@@ -1,13 +1,14 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""The inner loops of sealing, snapshots and the id index, compiled. Long ones run without the interpreter's lock, so
+"""The inner loops of sealing, snapshots and the index, compiled. Long ones run without the interpreter's lock, so
 the event loop goes on meanwhile.
 
 Each does the same as the Python code that it names, which is the specification. Columns are buffers of
 numbers, checked by the caller to have the same length.
 """
 
-from cpython.array cimport array
+from cpython.array cimport array, clone
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport uint8_t, uint16_t, uint32_t
 from libc.string cimport memcmp, memcpy, memset
 
@@ -27,8 +28,6 @@ cdef enum:
     BLOCK_BYTES_MAX = 10 + MINIBLOCKS + 8 * BLOCK
     # A number of 64 bits may begin in the middle of a byte.
     CHECKED_BYTES = 9
-    # How many fingerprints ahead the filter is loaded.
-    AHEAD = 16
     COLUMNS_MAX = 64
     # Bits of a transfer's flags (ledger/transfers.py).
     PENDING = 2
@@ -133,6 +132,42 @@ def packed_deltas(const Cell[::1] cells not None):
     assert to != NULL, "packed numbers differ from those given: this machine's memory or processor fails"
     PyByteArray_Resize(packed, to - start)
     return packed
+
+
+def unpack_deltas(bytes page not None, Py_ssize_t at, int64[::1] cells not None):
+    """The inverse of `packed_deltas`: fills the cells after the first from the blocks at this byte of the page. Returns
+    where they end. Raises ValueError if the page ends before.
+    """
+    cdef bytes padded = page + bytes(BLOCK_BYTES_MAX + CHECKED_BYTES)
+    cdef const uint8_t *data = <const uint8_t *>PyBytes_AS_STRING(padded)
+    cdef const uint8_t *widths
+    cdef Py_ssize_t size = len(page), done = 1, count = len(cells)
+    cdef uint64 least, low, high, mask, cell = cells[0]
+    cdef unsigned int shift, miniblock, place, bit
+    while done < count and 0 <= at <= size:
+        least = 0
+        for shift in range(0, 70, 7):
+            least |= <uint64>(data[at] & 0x7F) << shift
+            at += 1
+            if data[at - 1] < 0x80:
+                break
+        least = least >> 1 ^ -(least & 1)
+        widths, at = data + at, at + MINIBLOCKS
+        for miniblock in range(MINIBLOCKS):
+            if widths[miniblock] > 64:
+                raise ValueError("numbers have more than 64 bits")
+            mask = <uint64>-1 >> (64 - widths[miniblock]) if widths[miniblock] else 0
+            for place in range(min(MINIBLOCK, count - done)):
+                bit = place * widths[miniblock]
+                memcpy(&low, data + at + bit // 8, 8)
+                high = data[at + bit // 8 + 8]
+                cell += least + ((low >> bit % 8 | high << 56 << 8 - bit % 8) & mask)
+                cells[done] = <int64>cell
+                done += 1
+            at += MINIBLOCK // 8 * widths[miniblock]
+    if not 0 <= at <= size:
+        raise ValueError("a page ends within its numbers")
+    return at
 
 
 def put_cells(const int64[::1] cells not None, uint8_t[:, ::1] rows not None, Py_ssize_t offset, int width):
@@ -254,74 +289,4 @@ def packed_rows(tuple columns not None, array places not None):
     return packed
 
 
-cdef inline uint64 _bits(uint64 fingerprint) noexcept nogil:
-    cdef uint64 bits = 0
-    cdef int shift
-    for shift in range(0, 24, 6):
-        bits |= 1ULL << (fingerprint >> shift & 63)
-    return bits
-
-
-cdef Py_ssize_t _search(const uint64 *run, Py_ssize_t count, uint64 fingerprint) noexcept:
-    """The first place with the fingerprint, if there is one.
-
-    Fingerprints are spread evenly, so the search begins near its end and takes ever longer steps from there.
-    """
-    cdef Py_ssize_t low = (fingerprint >> 33) * count >> 31, high = low, step = 64, middle
-    while low > 0 and run[low] >= fingerprint:
-        low, high, step = max(0, low - step), low, 4 * step
-    while high < count - 1 and run[high] < fingerprint:
-        low, high, step = high, min(count - 1, high + step), 4 * step
-    while low < high:
-        middle = (low + high) // 2
-        if run[middle] < fingerprint:
-            low = middle + 1
-        else:
-            high = middle
-    return low
-
-
-cdef class Filter:
-    """Works on the words of an archive.ids._Filter, of which there are 2 ** log2."""
-
-    cdef uint64[::1] _words
-    cdef int _shift
-
-    def __cinit__(self, uint64[::1] words not None, int log2):
-        assert 0 < log2 < 63 and len(words) == 1ULL << log2
-        self._words, self._shift = words, 64 - log2
-
-    def add(self, const uint64[::1] fingerprints not None):
-        cdef Py_ssize_t place
-        with nogil:
-            for place in range(len(fingerprints)):
-                self._words[fingerprints[place] >> self._shift] |= _bits(fingerprints[place])
-
-    def places(self, array fingerprints not None, tuple runs not None, int64 end):
-        """The places of those fingerprints that pass the filter and are in a run, with an ordinal below `end`."""
-        assert fingerprints.ob_descr.itemsize == 8
-        cdef const uint64 *wanted = fingerprints.data.as_ulonglongs
-        cdef const uint64[::1] known
-        cdef const uint32_t[::1] offsets
-        cdef int64 offsets_end
-        cdef Py_ssize_t place, at, count = len(fingerprints)
-        cdef list passed = []
-        for place in range(count):
-            prefetch(&self._words[wanted[min(place + AHEAD, count - 1)] >> self._shift])
-            if not _bits(wanted[place]) & ~self._words[wanted[place] >> self._shift]:
-                passed.append(place)
-        if not passed:
-            return passed
-        found = set()
-        for run in runs:
-            known, offsets, offsets_end = run.fingerprints, run.offsets, end - run.base
-            assert len(known) == len(offsets)
-            if not len(known) or offsets_end <= 0:
-                continue
-            for place in passed:
-                at = _search(&known[0], len(known), wanted[place])
-                while at < len(known) and known[at] == wanted[place]:
-                    if offsets[at] < offsets_end:
-                        found.add(place)
-                    at += 1
-        return sorted(found)
+include "sealing_index.pxi"

@@ -215,6 +215,7 @@ def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOption
         ),
         scrub=config.scrub,
         sizes=sizes,
+        history=config.history,
     )
 
 

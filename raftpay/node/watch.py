@@ -119,7 +119,7 @@ class DataWatch:
                     self._replica.disk.make_folder(ARCHIVE_FOLDER)
                     await self._replica.scrubbing.look_at(name)
                 # A peer of another release may have packed the same rows into another size.
-                if file not in self._replica.archive.files or self._is_here(name, file.size_bytes):
+                if not self._replica.archive.has(file) or self._is_here(name, file.size_bytes):
                     self._forget(name)
                     continue
                 self._forget(name)  # It goes to the end of the queue.

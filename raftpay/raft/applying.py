@@ -31,6 +31,8 @@ class Applier:
         self.due_index = 0
         # The next entry is not ready yet; each slice prepares it a bit further.
         self._is_preparing = False
+        # The preparation waits for something else than its turn.
+        self.is_paused = False
         # Entries proposed here and not answered yet.
         self._proposals: dict[int, Done] = {}
 
@@ -47,11 +49,14 @@ class Applier:
         for index, done in proposals.items():
             done(None, LeadershipLostError(f"entry {index} was sent, then this node lost leadership"))
 
+    def resume(self) -> None:
+        self.is_paused = False
+
     def advance(self) -> None:
         """Apply some of what is committed. Raises EngineStoppedError if that is impossible (S8, S18)."""
         stock = self._stock
         first, last = stock.applied_index + 1, stock.commit_index
-        if first > last:
+        if first > last or self.is_paused:
             return
         self.due_index = last
         for entry in self._log.committed(first, first if self._is_preparing else last):

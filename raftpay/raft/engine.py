@@ -143,6 +143,8 @@ class Engine:
         A follower leaves a few to the next tick, unless a read waits for them: together they take less time.
         """
         stock = self.stock
+        if self.applier.is_paused:
+            return False
         return stock.applied_index < stock.commit_index and (
             stock.role == LEADER
             or stock.applied_index < self.applier.due_index

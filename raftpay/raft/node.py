@@ -407,6 +407,11 @@ class RaftNode:
             raise NotLeaderError(self.leader)
         return self.term
 
+    def pause_applying(self) -> Callable[[], None]:
+        """Apply nothing until the returned function is called. For a machine whose `prepare` waits for a read."""
+        self._engine.applier.is_paused = True
+        return lambda: self._driver.act(self._engine.applier.resume)
+
     def cannot_serve(self, why: str) -> None:
         """Ask another node to lead, unless one was asked a moment ago."""
         self._handover.cannot_serve(why)

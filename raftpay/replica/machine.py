@@ -18,7 +18,7 @@ from raftpay.ledger import Ledger, Results
 from raftpay.ledger.image import LedgerImage
 from raftpay.ledger.image_format import ImageVersionError
 from raftpay.ledger.logged import read_command
-from raftpay.ledger.slices import Slices
+from raftpay.ledger.slices import Job, Slices
 from raftpay.ledger.types import COMMAND_VERSION as COMMAND_VERSION  # node and simulator know only the machine
 from raftpay.ledger.types import COMMAND_VERSION_MIN as COMMAND_VERSION_MIN
 from raftpay.ledger.types import (
@@ -73,6 +73,7 @@ class Machine:
     archive: has the rows that the ledger no longer keeps in memory; None if it keeps them all.
     epoch: of the books. While they are closed, commands are not carried out.
     on_applied: each is called after each command.
+    on_job: called with a job of `prepare`. If it runs the job, nothing may be prepared until that is done.
     on_sample: called after the first command in each second of the ledger's time, and so after the same entries on all
         nodes, with the entry's index, a digest of part of the ledger, and how many such digests cover all of it.
     """
@@ -81,6 +82,7 @@ class Machine:
         self._ledger, self._archive = ledger, archive
         self.epoch = _FIRST_EPOCH
         self.on_applied: list[Callable[[], None]] = []
+        self.on_job: Callable[[Job], None] = lambda job: None
         self.on_sample: Callable[[int, int, int], None] | None = None
         # The latest samples, by the index of their entries; in a standby that of the log that it follows.
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
@@ -99,7 +101,10 @@ class Machine:
                 return True
             command = self._decode(index, carried_out)
             self._next = index, command, self._ledger.prepare(command)
-        return next(self._next[2], _DONE) is _DONE
+        step = next(self._next[2], _DONE)
+        if isinstance(step, Job):
+            self.on_job(step)
+        return step is _DONE
 
     def apply(self, index: int, payload: bytes) -> list[Results]:
         """Apply the command of the entry at that index and return its results, one per request; none if the entry has

@@ -125,7 +125,7 @@ def replay(
     options = ReplicaOptions(JournalOptions(cluster_id=cluster_id, reserve_bytes=0), sizes=sizes)
     with ExitStack() as opened:
         try:
-            parts = ReplicaParts(archive=partial(Archive.open, store=store))
+            parts = ReplicaParts(archive=partial(Archive.open, store=store, is_thorough=True))
             replica = Replica.open(OverlayDisk(path), options, parts)
             opened.callback(replica.close)
             _apply_all(replica, made, last_index, common_index)

@@ -10,17 +10,18 @@ import asyncio
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from typing import Self
+from typing import Final, Self
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
-from raftpay.config import ScrubConfig
+from raftpay.config import HistoryConfig, ScrubConfig
 from raftpay.ledger import Ledger
 from raftpay.ledger.window import WindowSizes
 from raftpay.raft.catch_up import restore
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
+from raftpay.replica.jobs import Jobs
 from raftpay.replica.machine import Machine
 from raftpay.replica.scrub_items import Parts
 from raftpay.replica.scrubbing import Scrubbing
@@ -32,6 +33,9 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore
 
+# A leader that has to read more segments in place of its index lets another node lead.
+_SCANNED_SEGMENTS_MAX: Final = 4
+
 
 @dataclass(frozen=True, slots=True)
 class ReplicaOptions:
@@ -41,6 +45,7 @@ class ReplicaOptions:
     snapshots: SnapshotOptions = field(default_factory=SnapshotOptions)
     scrub: ScrubConfig = field(default_factory=ScrubConfig)
     sizes: WindowSizes = field(default_factory=WindowSizes)
+    history: HistoryConfig = field(default_factory=HistoryConfig)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +54,7 @@ class ReplicaParts:
 
     journal: Callable[[Disk, JournalOptions], Journal] = Journal.open
     hard_state: Callable[[Disk, str], HardStateFile] = HardStateFile.open
-    archive: Callable[[Disk, str], Archive] = Archive.open
+    archive: Callable[..., Archive] = Archive.open
     snapshots: Callable[[Disk, str], SnapshotStore] = SnapshotStore.open
     machine: Callable[[Ledger, Archive], Machine] = Machine
     raft: type[RaftNode] = RaftNode
@@ -60,13 +65,14 @@ class ReplicaParts:
 class Replica:
     """The books of one data directory, and their parts.
 
-    raft, background, scrubbing, sealing: set by `join`.
+    raft, background, scrubbing, sealing, jobs: set by `join`.
     """
 
     raft: RaftNode
     background: Background
     scrubbing: Scrubbing
     sealing: Sealing
+    jobs: Jobs
 
     def __init__(self, disk: Disk, options: ReplicaOptions, parts: ReplicaParts) -> None:
         """Called by `open`."""
@@ -79,7 +85,7 @@ class Replica:
             # Before `restore`, which may leave the journal empty: a lost hard state would then look like a new node's.
             self.hard_state = parts.hard_state(disk, cluster_id)
             self.snapshots = parts.snapshots(disk, cluster_id)
-            self.archive = parts.archive(disk, cluster_id)
+            self.archive = parts.archive(disk, cluster_id, cache_bytes=options.history.cache_bytes_max)
             opened.callback(self.archive.close)
             self.ledger = Ledger(SealedFiles(self.archive), sizes=options.sizes)
             self.machine = parts.machine(self.ledger, self.archive)
@@ -118,8 +124,16 @@ class Replica:
         self.machine.on_sample = raft.notes.books.sampled
         self.sealing = Sealing(self.ledger, self.archive, self.background, loop.time)
         self.machine.on_applied.append(self.sealing.look)
+        self.jobs = Jobs(self._parts.steps(loop))
+        self.machine.on_job = lambda job: self.jobs.run(job, raft.pause_applying())
+        self.archive.index.on_damaged = self._index_damaged
         assert raft.snapshots is not None
         self.sealing.on_dropped = raft.snapshots.note_shrunk
+
+    def _index_damaged(self, segments: int) -> None:
+        self.sealing.tend_index()
+        if segments > _SCANNED_SEGMENTS_MAX:
+            self.raft.cannot_serve("this node's index is corrupt, and is being rebuilt")
 
     def _failed(self, failure: "asyncio.Future[Exception]") -> None:
         if not failure.cancelled():
@@ -129,12 +143,14 @@ class Replica:
         """Take part in the cluster. Raises ConfigError if the peer port is not available."""
         await self.raft.start()
         self.scrubbing.start()
+        self.sealing.tend_index()
 
     async def stop(self) -> None:
         """Stop taking part. Everything acknowledged is in the journal."""
         self.scrubbing.stop()
         await self.raft.stop()
         await self.background.stop()
+        await self.jobs.stop()
 
     def close(self) -> None:
         """Close the files. Stop a member first."""

@@ -19,7 +19,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.chain import lookup_of
+from raftpay.archive.chain import number_in
 from raftpay.archive.scrub import check_derived, check_file
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.raft.files import entry_name, write_chunk
@@ -92,15 +92,22 @@ class Item(Protocol):
         """Repair it. None: repaired, as far as is known before it has been read again."""
 
 
-def items_of(parts: Parts) -> list[Item]:
-    """Everything that exists now. Derived files come after their sources."""
-    snapshots = [info for info in (parts.snapshots.store.newest, parts.snapshots.store.previous) if info is not None]
-    return [
-        *(JournalItem(parts, number) for number in parts.journal.segment_numbers),
-        *(SnapshotItem(parts, info) for info in snapshots),
-        *(SealedItem(parts, file) for file in parts.archive.files),
-        *(DerivedItem(parts, name) for name in parts.archive.derived),
-    ]
+def items_of(parts: Parts, segments: range | None = None) -> Iterator[Item]:
+    """Everything that exists now, but of the history only these segments. Derived files come after their sources."""
+    archive, store = parts.archive, parts.snapshots.store
+    segments = range(archive.segments)[slice(None) if segments is None else slice(segments.start, segments.stop)]
+    snapshots = [SnapshotItem(parts, info) for info in (store.newest, store.previous) if info is not None]
+    yield from [JournalItem(parts, number) for number in parts.journal.segment_numbers]
+    yield from snapshots
+    for number in segments:
+        yield from [SealedItem(parts, file) for file in archive.sealed.headers[number].files]
+        yield from [DerivedItem(parts, name) for name in archive.derived_of(number)]
+    yield from [DerivedItem(parts, run.name) for run in archive.index.runs]
+
+
+def items_named(parts: Parts, name: str) -> list[Item]:
+    number = max(0, number_in(name))
+    return [item for item in items_of(parts, range(number, number + 1)) if item.name == name]
 
 
 @dataclass(slots=True)
@@ -242,7 +249,7 @@ class SealedItem:
         return self.file.name
 
     def is_current(self) -> bool:
-        return self.file in self.parts.archive.files
+        return self.parts.archive.has(self.file)
 
     def read(self, open_file: OpenFile) -> Steps:
         return check_file(self.file, open_file)
@@ -265,25 +272,28 @@ class SealedItem:
             but.append(peer)
         if not self.is_current():
             # The bytes may differ, and offers to followers must describe these.
-            archive.reopen(lookup_of(self.name))
             self.parts.snapshots.is_wanted = True
         return None
 
 
 @dataclass(frozen=True, slots=True)
 class DerivedItem:
-    """A lookup file, or a run of the id index."""
+    """A lookup file, a list, a catalog, or a run of the index."""
 
     parts: Parts
     name: str
 
     def is_current(self) -> bool:
-        return self.name in self.parts.archive.derived
+        return self.parts.archive.is_derived(self.name)
 
     def read(self, open_file: OpenFile) -> Steps:
         return check_derived(self.name, open_file)
 
     async def mend(self, error: StorageError) -> Later | None:
-        problem = await self.parts.background.finish(self.parts.archive.make_again(self.name))
-        self.parts.archive.reopen(self.name)
+        archive, background = self.parts.archive, self.parts.background
+        problem = await background.finish(archive.make_again(self.name))
+        while problem is None and self.name in archive.index.damaged:
+            if not archive.index.has_work:
+                return Later("it could not be rebuilt; see the log")
+            problem = await background.finish(archive.index.work())
         return None if problem is None else Later(f"it could not be rebuilt: {problem}")

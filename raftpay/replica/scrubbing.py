@@ -15,7 +15,7 @@ from raftpay.config import ScrubConfig
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
 from raftpay.operations import ScrubInfo
-from raftpay.replica.scrub_items import Item, Later, Parts, items_of
+from raftpay.replica.scrub_items import Item, Later, Parts, items_named, items_of
 from raftpay.storage.background import pause
 from raftpay.storage.disk import Disk
 from raftpay.storage.records import without_advice
@@ -66,9 +66,8 @@ class Scrubbing:
         """
         try:
             async with self._looking:
-                for item in items_of(self._parts):
-                    if item.name == name:
-                        await self._look_at(item)
+                for item in items_named(self._parts, name):
+                    await self._look_at(item)
         except StorageError as error:
             self._raft.fail(error)
 

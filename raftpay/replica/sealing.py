@@ -9,11 +9,12 @@ from collections.abc import Callable
 from typing import Final
 
 from raftpay.archive.archive import Archive
-from raftpay.errors import DiskFullError, StorageError
+from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.ledger import Ledger
 from raftpay.ledger.window import Segment
 from raftpay.log import log_line
 from raftpay.storage.background import Background, Steps
+from raftpay.storage.records import without_advice
 
 logger = logging.getLogger("raftpay.node")
 
@@ -34,7 +35,7 @@ class Sealing:
 
     def __init__(self, ledger: Ledger, archive: Archive, background: Background, clock: Callable[[], float]) -> None:
         self._ledger, self._archive, self._background, self._clock = ledger, archive, background, clock
-        self._is_busy = False
+        self._is_busy = self._is_tending = False
         self._retry_at_s = 0.0
         self.on_behind: Callable[[float], None] = lambda seconds: None
         self.on_dropped: Callable[[], None] = lambda: None
@@ -87,3 +88,18 @@ class Sealing:
             self._ledger.drop_before(segment.number + 1)
             self.on_dropped()
         self.look()
+        self.tend_index()
+
+    def tend_index(self) -> None:
+        """Merge and repair the index while it needs that. Other background work takes turns with its pieces."""
+        if not self._is_tending and self._archive.index.has_work:
+            self._is_tending = True
+            self._background.run(self._archive.index.work(), self._tended)
+
+    def _tended(self, error: StorageError | None) -> None:
+        self._is_tending = False
+        if isinstance(error, DiskFullError | CorruptionError):
+            log_line(logger, logging.WARNING, "work on the index is put off", error=without_advice(error))
+        elif error is not None:
+            raise error
+        self.tend_index()

@@ -13,6 +13,7 @@ from typing import Final
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import RaftError
+from raftpay.ledger.slices import Job, RunJob
 from raftpay.raft.node import RaftNode
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call, Refusals
 from raftpay.service.questions import Question, Questions
@@ -25,7 +26,7 @@ _SHORT_BYTES_MAX: Final = 1024
 class LinearizableReads:
     """Reads waiting for a barrier. A round has a time limit, because without a majority it would never end."""
 
-    def __init__(self, raft: RaftNode, refusals: Refusals, limits: LimitsConfig) -> None:
+    def __init__(self, raft: RaftNode, refusals: Refusals, limits: LimitsConfig, run_job: RunJob) -> None:
         self._raft = raft
         self._refusals = refusals
         self._waiting_max = limits.queue_requests_max
@@ -42,11 +43,11 @@ class LinearizableReads:
         # before that.
         self._begun_s = self._confirmed_s = float("-inf")
         # Reads whose round is confirmed. Entries applied meanwhile only make their answers newer.
-        self._due = Questions(refusals.name)
+        self._due = Questions(refusals.name, run_job)
         # Rounds since the start; compared with the number of reads it shows how well they share.
         self.round_count = 0
 
-    def submit(self, call: Call, steps: Iterator[None]) -> None:
+    def submit(self, call: Call, steps: Iterator[Job | None]) -> None:
         """Answer the call with these steps once the state is known to be as new as any answer given before."""
         if self._has_room(call):
             self._waiting.append((call, steps))
@@ -54,12 +55,12 @@ class LinearizableReads:
             if self._round is None:
                 self._start_round()
 
-    def submit_local(self, call: Call, steps: Iterator[None]) -> None:
+    def submit_local(self, call: Call, steps: Iterator[Job | None]) -> None:
         """Answer the call with these steps from this node's current state."""
         if self._has_room(call):
             self._due.add(call, steps)
 
-    def submit_recent(self, call: Call, steps: Iterator[None], *, age_max_s: float) -> None:
+    def submit_recent(self, call: Call, steps: Iterator[Job | None], *, age_max_s: float) -> None:
         """Answer the call at once if this node's state is known to be at most so old, else as `submit` does."""
         age_s = self._loop.time() - self._confirmed_s
         if age_s > age_max_s:

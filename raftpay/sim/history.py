@@ -14,13 +14,14 @@ no search is needed, because the log provides the order. The check is stricter t
 answer that some other order would excuse, because a promise is broken either way. A request without an answer may take
 effect at any later time or never, but not twice; a refused one never does. For a query that may be answered from the
 node's own state (`local`) only the second is checked; for one whose answer may be so many seconds old, the first as of
-so long before.
+so long before. A query that has waited for the disk may have seen several states (spanning.py).
 
 Requests are recorded where they enter a node (`watched`), whoever sent them.
 """
 
 from bisect import bisect_left
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -39,6 +40,7 @@ from raftpay.service.calls import Call
 from raftpay.service.cursors import read_cursor, with_lineage
 from raftpay.service.requests import CheckedRequest
 from raftpay.sim.invariants import Committed
+from raftpay.sim.spanning import Spanning
 from raftpay.sim.trace import Trace
 from raftpay.wire.rpc import RpcResponse
 
@@ -55,6 +57,8 @@ OPEN, ANSWERED, REFUSED, UNKNOWN = "open", "answered", "refused", "unknown"
 
 # Identifies a write: the ids of its events.
 Key = tuple[str, ...]
+# Returns the time of a node's ledger, the index of its entry, and how many of its reads have waited for the disk.
+State = Callable[[], tuple[int, int, int]]
 
 
 # Structs: much faster to create than dataclasses, and there are thousands in a run.
@@ -70,7 +74,10 @@ class Attempt(msgspec.Struct, eq=False, gc=False):
 
 
 class Question(msgspec.Struct, eq=False, gc=False):
-    """One arrival of a query. response: as sent. index: of the last entry applied at that moment."""
+    """One arrival of a query. response: as sent. index: of the last entry applied at that moment.
+
+    since: if it may have waited for the disk, the time of the earliest state that it may have seen.
+    """
 
     operation: Operation[Any, Any]  # Any: each row has its own types
     request: Any  # Any: of that type
@@ -80,6 +87,7 @@ class Question(msgspec.Struct, eq=False, gc=False):
     time: int = 0
     index: int = 0
     response: bytes = b""
+    since: int | None = None
 
 
 class History:
@@ -217,19 +225,20 @@ class _Write(RpcCall):
 
 
 class _Ask(RpcCall):
-    """A query whose answer is recorded. state: returns the time of the answering ledger, and the index of its entry."""
+    """A query whose answer is recorded."""
 
-    __slots__ = ("_history", "_question", "_state")
+    __slots__ = ("_arrived", "_history", "_question", "_state")
 
-    def __init__(
-        self, call: RpcCall, history: History, question: Question, state: Callable[[], tuple[int, int]]
-    ) -> None:
+    def __init__(self, call: RpcCall, history: History, question: Question, state: State) -> None:
         super().__init__(call.outlet, call.message_id, call.size_bytes)
         self._history, self._question, self._state = history, question, state
+        self._arrived = state()
 
     def send(self, response: bytes) -> None:
         if self._question.outcome == OPEN:
-            time, index = self._state()
+            time, index, jobs = self._state()
+            if jobs > self._arrived[2]:
+                self._question.since = max(self._arrived[0], self._question.floor)
             self._history.seen(self._question, response, time=time, index=index)
         super().send(response)
 
@@ -238,8 +247,8 @@ class _Ask(RpcCall):
         super().refuse(code, message, leader=leader)
 
 
-def watched(history: History, begin: Begin, state: Callable[[], tuple[int, int]]) -> Begin:
-    """Service.begin, with every request and reply recorded. state: as for _Ask."""
+def watched(history: History, begin: Begin, state: State) -> Begin:
+    """Service.begin, with every request and reply recorded."""
 
     def watch(call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
         assert isinstance(call, RpcCall)
@@ -286,6 +295,11 @@ class _Audit:
         self._created: set[str] = set()
         answered = [question for question in questions if question.outcome == ANSWERED]
         self._questions = sorted(answered, key=lambda question: question.time, reverse=True)
+        self._spanning = {
+            question: Spanning(bytes(_decode_response(question.response).result))
+            for question in answered
+            if question.since is not None and question.since < question.time
+        }
 
     def replay(self, command: Command) -> None:
         self._ask(lambda question: question.time < command.time)
@@ -302,8 +316,15 @@ class _Audit:
                     self._created.add(name)
 
     def _ask(self, is_due: Callable[[Question], bool]) -> None:
+        for question, spanning in self._spanning.items():
+            if (question.since or 0) <= self.ledger.time and not spanning.is_explained:
+                # The cursor of a waiting reader may be of a later state.
+                with suppress(ValueError):
+                    spanning.compare(self.ledger, _ask_again(self.ledger, question, self.lineage))
         while self._questions and is_due(self._questions[-1]):
             question = self._questions.pop()
+            if question in self._spanning and self._spanning.pop(question).is_explained:
+                continue
             response = _decode_response(question.response)
             found = _ask_again(self.ledger, question, self.lineage)
             if found != bytes(response.result) or question.time != self.ledger.time:

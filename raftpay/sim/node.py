@@ -243,8 +243,8 @@ class SimNode:
         """The product's node, with requests and answers recorded."""
         world, site = self.world, self.world.site
 
-        def state() -> tuple[int, int]:
-            return life.replica.ledger.time, life.raft.applied_index
+        def state() -> tuple[int, int, int]:
+            return life.replica.ledger.time, life.raft.applied_index, life.replica.jobs.count
 
         config = cluster_config([*world.names, self.name], world.settings.commit, site.backup, site.standby)
         parts = NodeParts(

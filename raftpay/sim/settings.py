@@ -15,6 +15,7 @@ from raftpay.config import (
     BackupConfig,
     ClusterConfig,
     CommitConfig,
+    HistoryConfig,
     LimitsConfig,
     NodeConfig,
     ScrubConfig,
@@ -42,6 +43,8 @@ LONG_TAIL_BYTES: Final = 1 << 20
 # A run seals several segments, or none.
 SEALED: Final = WindowSizes(block_entries=16, segment_entries=64)
 UNSEALED: Final = WindowSizes(block_entries=512, segment_entries=1 << 16)
+# One page, and the filters of two segments.
+TINY_CACHE: Final = HistoryConfig(cache_bytes_max=4096 + 256)
 # Former limits of rows, pending transfers, cursors and the id index.
 OLD_LIMITS: Final = (2**31, 2**32, 10**10)
 
@@ -94,7 +97,7 @@ class Settings:
         snapshots = rng.choice([SNAPSHOT_OPTIONS, SNAPSHOT_OPTIONS, few])
         commit = CommitConfig(command_events_max=64, commands_in_flight_max=rng.choice([1, 1, 4, 16, 16]))
         sizes = structs.replace(rng.choice([SEALED, UNSEALED, UNSEALED]), first_number=first_number)
-        return cls(heartbeat_s, ReplicaOptions(journal, snapshots, scrub, sizes), commit)
+        return cls(heartbeat_s, ReplicaOptions(journal, snapshots, scrub, sizes, TINY_CACHE), commit)
 
     def with_long_log(self) -> Self:
         """Nothing leaves the log before it is backed up, however long that takes, unless a node loses its disk."""

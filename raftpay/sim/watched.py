@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftpay.archive.archive import Archive
+from raftpay.archive.index import Index
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.raft.node import RaftNode
 from raftpay.sim.counts import Counts
@@ -55,10 +56,18 @@ class WatchedStore(SnapshotStore):
         yield from super().receive_file(part, wanted)
 
 
+class _EagerIndex(Index):
+    """Merges within the few segments of a run."""
+
+    fan_in = 2
+    unmerged = 1
+
+
 class WatchedArchive(Archive):
     """Announces what it starts. A run seals some ten segments, and has lists of their files as well."""
 
     list_segments = 3
+    index_type = _EagerIndex
 
     on_act: Begins
 

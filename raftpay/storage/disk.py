@@ -195,6 +195,13 @@ class RealFile:
         except OSError as error:
             raise storage_error(error, f"reading the size of {self.name}") from error
 
+    def fileno(self) -> int:
+        return self._fd
+
+    def expect_random_reads(self) -> None:
+        """The kernel is to read only the pages that are asked for."""
+        system.advise_random(self._fd)
+
     def is_at(self, path: str) -> bool:
         """Whether the path still leads to this very file."""
         try:

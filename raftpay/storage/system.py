@@ -61,3 +61,10 @@ def drop_cached(fd: int, size: int, offset: int) -> None:
     if hasattr(os, "posix_fadvise"):
         with suppress(OSError):
             os.posix_fadvise(fd, offset, size, os.POSIX_FADV_DONTNEED)
+
+
+def advise_random(fd: int) -> None:
+    """Turn off reading ahead. Only a hint, and only on Linux."""
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_RANDOM)

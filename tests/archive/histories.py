@@ -12,10 +12,12 @@ from uuid import UUID
 
 from raftpay.archive.parquet import ColumnStore
 from raftpay.archive.plain_store import PlainStore
-from raftpay.ledger.receipts import NO_REFUSAL
-from raftpay.ledger.row import Cells
+from raftpay.ledger.metadata import text_of
+from raftpay.ledger.notes import NoteKind
+from raftpay.ledger.receipts import NO_REFUSAL, Refusal
+from raftpay.ledger.row import Cells, Movement
 from raftpay.ledger.sealed import BalanceColumns, SegmentAccounts, SegmentRows
-from raftpay.ledger.transfers import EXPIRY, NO_LINK, PENDING, POST, REVERSAL, VOID, balance_change
+from raftpay.ledger.transfers import EXPIRY, NO_LINK, NOTE, PENDING, POST, REVERSAL, VOID, balance_change
 from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.storage.background import Steps
 
@@ -27,6 +29,8 @@ PLAIN = PlainStore()
 CURRENCIES = ("EUR", "USD", "X.1")
 REFERENCES = ("", "", "", "rent", "invoice 7", "Grüße\n\0", "🪙" * 140, "a'b\"c")
 CODES = (0, 0, 1, 65535)
+CALLERS = ("(local)", "shop", "shop", "back office")
+PAIRS = (("order", "17"), ("order", "1"), ("der", "17"), ("q", '","order":"17'), ("ß\\", "🪙\n\\"), ("empty", ""))
 TIMEOUTS = (0, 1, 86400, 2**40)
 
 
@@ -47,10 +51,13 @@ class Books:
 
 
 class HistoryMaker:
-    """Makes one segment after the other. uuids: in which share of the segments all ids are UUIDs."""
+    """Makes one segment after the other. uuids: in which share of the segments all ids are UUIDs.
 
-    def __init__(self, dice: Random, *, uuids: float = 0.5, amount_max: int = 10**6) -> None:
-        self.dice = dice
+    is_new: whether there are callers, metadata, transactions, notes and refusals, as from command version 4 on.
+    """
+
+    def __init__(self, dice: Random, *, uuids: float = 0.5, amount_max: int = 10**6, is_new: bool = False) -> None:
+        self.dice, self.is_new = dice, is_new
         self.books = Books()
         self._uuids = uuids
         self._amount_max = amount_max
@@ -66,6 +73,8 @@ class HistoryMaker:
         made, first = Cells(), len(books.ids)
         for _ in range(rows):
             self._add_row(made, is_overtaken=is_overtaken)
+            if self.is_new and dice.random() < 0.2:
+                self._add_note(made)
         first_failed = books.failed
         books.failed += failed
         self._made += 1
@@ -77,13 +86,37 @@ class HistoryMaker:
             cells=made,
             first_failed=first_failed,
             failed=[self._new_id(f"failed{first_failed + number}") for number in range(failed)],
-            refusals=[NO_REFUSAL] * failed,
+            refusals=[self._refusal() for _ in range(failed)],
             accounts=opened,
             opening=opening,
             closing=self._copied_balances(),
             account_ids=books.account_ids,
             account_currencies=books.currencies,
         )
+
+    def _refusal(self) -> Refusal:
+        dice = self.dice
+        return Refusal(dice.randint(2, 9), dice.choice((0, 256)), dice.choice(CALLERS)) if self.is_new else NO_REFUSAL
+
+    def _metadata(self) -> str:
+        return text_of(dict(self.dice.sample(PAIRS, self.dice.randrange(4))))
+
+    def _add_note(self, made: Cells) -> None:
+        """Of a transaction with its legs, or of an account."""
+        books, kind = self.books, self.dice.choice((NoteKind.TRANSACTION, NoteKind.METADATA, NoteKind.FREEZE))
+        id_, link = "", NO_LINK
+        if kind == NoteKind.TRANSACTION:
+            link = len(books.ids)
+            id_ = self._new_id(f"whole{link}")
+            for _ in range(self.dice.randint(1, 3)):
+                self._add_row(made, is_overtaken=False, transaction_id=id_)
+        account, details = made.debits[-1], "" if id_ else '{"time":17}'
+        numbers = (account, account, 0, made.timestamps[-1], kind, NOTE)
+        made.extend([Movement(0, id_, *numbers, details, link, "", 0, 0, "shop", self._metadata())])
+        # Nothing targets it.
+        books.ids.append("")
+        books.sides.append((account, account))
+        books.amounts.append(0)
 
     def _copied_balances(self) -> BalanceColumns:
         debits_pending, debits_posted, credits_pending, credits_posted = self.books.balances
@@ -107,15 +140,16 @@ class HistoryMaker:
             array("H", [dice.choice((0, 2, 4, 8)) for _ in range(count)]),
             array("q", [books.time + i for i in range(count)]),
             array("q", [dice.choice((0, 100, AMOUNT_MAX)) for _ in range(count)]),
-            [""] * count,
-            [""] * count,
-            array("q", [0] * count),
+            [dice.choice(CALLERS) if self.is_new else "" for _ in range(count)],
+            [self._metadata() if self.is_new else "" for _ in range(count)],
+            array("q", [len(books.ids) * self.is_new] * count),
         )
 
-    def _add_row(self, made: Cells, *, is_overtaken: bool) -> None:
+    def _add_row(self, made: Cells, *, is_overtaken: bool, transaction_id: str = "") -> None:
         books, dice = self.books, self.dice
         row, amount = len(books.ids), dice.randint(0, self._amount_max)
         flags, target = dice.choice((0, 0, 0, PENDING, PENDING, POST, VOID, EXPIRY, REVERSAL)), NO_LINK
+        flags = 0 if transaction_id else flags
         if flags & (POST | VOID | EXPIRY):
             if books.open_pendings:
                 target = books.open_pendings.pop(dice.randrange(len(books.open_pendings)))
@@ -147,6 +181,10 @@ class HistoryMaker:
         made.flags.append(flags)
         made.references.append("" if flags & EXPIRY else dice.choice(REFERENCES))
         made.timeouts.append(dice.choice(TIMEOUTS) if flags & PENDING else 0)
+        if self.is_new and flags != EXPIRY:
+            made.callers.append(dice.choice(CALLERS))
+            made.metadata.append(self._metadata())
+            made.transaction_ids.append(transaction_id)
         made.pad()
         reserved = made.target_amounts[-1] if flags & (POST | VOID | EXPIRY) else 0
         pending, posted = balance_change(flags, amount, reserved)

@@ -97,7 +97,7 @@ def set_number(column: str, row: int, value: int) -> Callable[[SegmentColumns], 
 
 
 def repeat_an_id(segment: SegmentColumns) -> None:
-    segment.failed.texts["id"][0] = history(1)[0].cells.ids[0]
+    segment.failed.texts["id"] = [history(1)[0].cells.ids[0], *segment.failed.texts["id"][1:]]
 
 
 @pytest.mark.parametrize(

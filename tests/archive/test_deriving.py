@@ -11,7 +11,9 @@ import pytest
 from raftpay.archive import deriving
 from raftpay.archive.archive import Archive
 from raftpay.archive.deriving import derive_all
+from raftpay.archive.history import SealedFiles
 from raftpay.errors import CorruptionError
+from raftpay.ledger.slices import at_once
 from raftpay.storage.disk import RealDisk
 from tests.archive.histories import STORE
 from tests.replica.test_replay import CLUSTER, node
@@ -31,14 +33,16 @@ def test_several_processes_derive_what_an_archive_derives(path: Path) -> None:
     lookups = {file.name: file.read_bytes() for file in (path / "index").glob("*.lookup")}
     made = Archive.open(RealDisk(path), CLUSTER, STORE)
 
+    ids = [f"t{number}-3" for number in range(60)]
+    found = at_once(SealedFiles(made).find(ids))
+
     shutil.rmtree(path / "index")
     again = Archive.open(RealDisk(path), CLUSTER, STORE)
 
     assert made.segments == again.segments == len(lookups) == 5
     assert {file.name: file.read_bytes() for file in (path / "index").glob("*.lookup")} == lookups
-    assert made.sealed == again.sealed
-    ids = [f"t{number}-3" for number in range(60)]
-    assert made.index.candidates(ids) == again.index.candidates(ids) != {}
+    assert made.sealed.headers[:] == again.sealed.headers[:]
+    assert found == at_once(SealedFiles(again).find(ids)) != {}
 
 
 def test_a_segment_that_was_altered_is_named(path: Path) -> None:

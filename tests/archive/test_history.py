@@ -1,24 +1,37 @@
 """Sealed rows are answered for from files as they are from a list: every question, against the plainest version."""
 
 import itertools
+from array import array
 from random import Random
 
-import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.ids import Key
+from raftpay.archive.index import Index
+from raftpay.archive.keys import Hasher
 from raftpay.archive.scrub import check_derived
 from raftpay.ledger.sealed import FailedId, RowQuery
 from raftpay.ledger.slices import at_once
 from raftpay.storage.sim_disk import SimDisk
-from tests.archive.histories import CODES, CURRENCIES, PLAIN, REFERENCES, HistoryMaker, run
+from tests.archive.histories import CODES, CURRENCIES, PAIRS, PLAIN, REFERENCES, HistoryMaker, run
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+
+
+class EagerIndex(Index):
+    fan_in = 2
+    unmerged = 0
+
+
+class EagerArchive(Archive):
+    """Merges and lists within a few segments."""
+
+    list_segments = 3
+    index_type = EagerIndex
 
 
 class SideBySide:
@@ -27,12 +40,13 @@ class SideBySide:
     def __init__(self, dice: Random) -> None:
         self.dice = dice
         self.disk = SimDisk()
-        self.archive = Archive.open(self.disk, "pay-1", PLAIN)
+        self.archive = EagerArchive.open(self.disk, "pay-1", PLAIN, cache_bytes=dice.choice((0, 5000, 1 << 20)))
         self.plain = SealedInMemory()
         self.maker = HistoryMaker(dice)
 
     def seal(self, count: int, rows_max: int) -> None:
         for _ in range(count):
+            self.maker.is_new |= self.dice.random() < 0.5
             segment = self.maker.segment(
                 self.dice.randint(0, rows_max),
                 failed=self.dice.choice((0, 0, 1, 5)),
@@ -56,7 +70,8 @@ class SideBySide:
             dice.choice((0, 1, 2, 10, 1000)),
             newest_first=dice.random() < 0.5,
             code=dice.choice((None, None, *CODES)),
-            reference=dice.choice((None, None, *REFERENCES, "nowhere")),
+            reference=None if of_account else dice.choice((None, None, None, *REFERENCES, "nowhere")),
+            metadata=None if of_account or dice.random() < 0.5 else dice.choice((*PAIRS, ("order", "7"))),
             currency=None if of_account else dice.choice((None, None, *CURRENCIES)),
             direction=dice.choice(("", "debit", "credit")) if of_account else "",
             time_from=dice.choice((0, dice.choice(times))),
@@ -69,13 +84,11 @@ def check_ids(pair: SideBySide) -> None:
     known = list(pair.plain.by_id)
     asked = [*pair.dice.sample(known, min(len(known), 50)), "nobody", "t" * 64, "ä", "x" * 65]
     for ids in (asked, asked[:3], asked[-1:], known):
-        maybe = pair.files.may_contain(ids, segments=pair.archive.segments)
         found = at_once(pair.files.find(ids))
 
-        assert {id_ for id_ in ids if id_ in pair.plain.by_id} <= set(maybe)
         for count in range(pair.archive.segments + 1):
             early = {id_ for id_ in ids if pair.plain.segments_of.get(id_, count) < count}
-            assert early <= set(pair.files.may_contain(ids, segments=count)) <= early | (set(maybe) - set(known))
+            assert early <= set(at_once(pair.files.may_contain(ids, segments=count)))
         assert found == at_once(pair.plain.find(ids))
 
 
@@ -83,6 +96,10 @@ def check_rows(pair: SideBySide) -> None:
     for _ in range(10):
         query, currencies = pair.query(of_account=False), pair.maker.books.currencies
         assert at_once(pair.files.rows(query, currencies)) == at_once(pair.plain.rows(query, currencies)), query
+    first, last = query.first, min(query.last, query.first + 100)
+    assert at_once(pair.files.balanced_rows(first, last)) == at_once(pair.plain.balanced_rows(first, last))
+    rows = pair.dice.sample(range(query.last + 1), min(query.last, 40))
+    assert at_once(pair.files.targeting(rows, end=query.last)) == at_once(pair.plain.targeting(rows, end=query.last))
 
 
 def check_accounts(pair: SideBySide) -> None:
@@ -111,7 +128,7 @@ def test_the_answers_are_the_same_after_a_restart() -> None:
     pair = SideBySide(Random(5))
     pair.seal(9, 60)
 
-    pair.archive = Archive.open(pair.disk, "pay-1", PLAIN)
+    pair.archive = EagerArchive.open(pair.disk, "pay-1", PLAIN)
 
     assert pair.archive.segments == 9
     check_ids(pair)
@@ -119,17 +136,17 @@ def test_the_answers_are_the_same_after_a_restart() -> None:
     check_accounts(pair)
 
 
-def test_ids_of_one_fingerprint_are_told_apart_by_what_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
-    of_many, of_one = Key.fingerprints, Key.fingerprint
-    monkeypatch.setattr(Key, "fingerprints", lambda key, ids: of_many(key, ids) & np.uint64(7))
-    monkeypatch.setattr(Key, "fingerprint", lambda key, id_: of_one(key, id_) & 7)
+def test_keys_of_one_fingerprint_are_told_apart_by_what_is_sealed(monkeypatch: pytest.MonkeyPatch) -> None:
+    of = Hasher.of
+    monkeypatch.setattr(Hasher, "of", lambda *arguments: array("Q", (one & 7 for one in of(*arguments))))
     pair = SideBySide(Random(9))
     pair.seal(3, 60)
     asked = [*pair.plain.by_id, *(f"nobody{number}" for number in range(60))]
 
     for ids in (asked, asked[:3], asked[-3:]):
-        assert set(ids) <= set(pair.files.may_contain(asked, segments=3))
         assert at_once(pair.files.find(ids)) == at_once(pair.plain.find(ids))
+    for _ in range(10):
+        check_rows(pair)
 
 
 def test_rows_before_a_time_are_counted_over_all_segments() -> None:
@@ -141,7 +158,7 @@ def test_rows_before_a_time_are_counted_over_all_segments() -> None:
     times = [movement.timestamp for movement in pair.plain.movements]
 
     for time in (0, times[0], times[0] + 1, times[30], times[31], times[50], times[-1], times[-1] + 1):
-        assert pair.files.end_before(time) == pair.plain.end_before(time)
+        assert at_once(pair.files.end_before(time)) == at_once(pair.plain.end_before(time))
 
 
 def test_segments_before_an_account_was_opened_are_not_read_for_it(monkeypatch: pytest.MonkeyPatch) -> None:

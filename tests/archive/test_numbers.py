@@ -9,7 +9,6 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.columns import TRANSFERS, genesis, segment_of
 from raftpay.archive.deep import check_archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.ids import IdIndex, Key, merged, run_of
 from raftpay.archive.shelf import Shelf
 from raftpay.archive.sql import ask
 from raftpay.ledger import (
@@ -91,19 +90,3 @@ def test_segments_have_the_digests_that_they_had_when_rows_had_32_bits() -> None
         digest = segment_of(segment.rows()).digest(digest)
 
     assert digest.hex() == "f91ea783d74912b30ad1d1f2193f3083508969f111121f663aaad01bc66fe26c"
-
-
-def test_runs_of_ids_are_not_merged_past_what_their_offsets_can_tell_apart() -> None:
-    key = Key(1)
-    index = IdIndex(key)
-    # Each has more ids than all before it, and would take them in.
-    spans = ((0, 10), (10, 50), (2**32 - 500, 1000), (2**32 + 500, 5000), (2**33, 30_000))
-    for segment, (base, count) in enumerate(spans):
-        index.add(run_of(key, [f"{segment}-{place}" for place in range(count)], segment, base))
-        while group := index.to_merge():
-            index.add(merged(group))
-
-    for segment, (base, count) in enumerate(spans):
-        asked = {f"{segment}-{place}": [base + place] for place in (0, 9, count - 1)}
-        assert index.candidates(list(asked)) == asked
-    assert [run.segments for run in index.runs] == [(0, 1), (2, 3), (4, 4)]

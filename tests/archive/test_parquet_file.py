@@ -8,10 +8,14 @@ import duckdb
 import numpy as np
 import pytest
 
-from raftpay.archive.columns import TRANSFERS, Columns, Numbers
+from raftpay.archive.columns import Columns, Numbers, segment_of, tables_of
+from raftpay.archive.parquet import Rows
 from raftpay.archive.parquet_file import ROW_GROUP_ROWS, parquet_file
+from raftpay.errors import CorruptionError
 from raftpay.ledger.row import joined_texts
+from tests.archive.histories import STORE, HistoryMaker
 
+TRANSFERS = tables_of(1)[0]
 ROWS = 2 * ROW_GROUP_ROWS + 77
 REFERENCES = ("", "", "rent", "Grüße\n\0", "🪙" * 140)
 
@@ -55,6 +59,31 @@ def test_duckdb_reads_every_value(tmp_path: Path, columns: Columns) -> None:
     assert [list(texts) for texts in found[1:3]] == [columns.texts[name][:] for name in TRANSFERS.texts]
     for name, cells in zip(TRANSFERS.numbers, found[3:], strict=True):
         assert list(cells) == columns.numbers[name].tolist(), name
+
+
+def test_the_store_reads_every_value(tmp_path: Path, columns: Columns) -> None:
+    data = (tmp_path / "rows.parquet").read_bytes()
+
+    found = STORE.decode("a file", data, Rows(TRANSFERS, columns.first, ROWS))
+
+    assert STORE.about("a file", data) == {"said": "it's so"}
+    assert found.texts == columns.texts
+    assert all(np.array_equal(found.numbers[name], cells) for name, cells in columns.numbers.items())
+
+
+def test_a_changed_byte_gives_rows_or_is_called_corrupt() -> None:
+    """Other rows are found out by their digest."""
+    columns, dice, refused = segment_of(HistoryMaker(Random(1)).segment(150)).transfers, Random(2), 0
+    data = parquet_file(columns, {"said": "so"})
+    for _ in range(300):
+        changed = bytearray(data)
+        changed[dice.randrange(len(data))] = dice.choice((0, 255, dice.randrange(256)))
+        try:
+            assert len(STORE.decode("a file", bytes(changed), Rows(TRANSFERS, 0, 150))) == 150
+        except CorruptionError:
+            refused += 1
+
+    assert refused
 
 
 def test_the_columns_have_the_types_of_the_table(tmp_path: Path, columns: Columns) -> None:

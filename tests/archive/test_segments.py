@@ -1,5 +1,6 @@
 """Segments on the disk: whole or absent whenever power fails, equal on all nodes, not believed when a bit is wrong."""
 
+from array import array
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -11,11 +12,12 @@ from msgspec import structs
 
 from raftpay.archive import chain
 from raftpay.archive.archive import Archive
-from raftpay.archive.columns import TABLES, genesis, segment_of
+from raftpay.archive.columns import genesis, segment_of, tables_of
 from raftpay.archive.history import SealedFiles
 from raftpay.archive.parquet import Rows, Store
 from raftpay.archive.scrub import check_derived
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
+from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import Cells
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.ledger.slices import at_once
@@ -53,10 +55,10 @@ def names(disk: SimDisk) -> list[str]:
     seed=st.integers(0, 2**32), rows=st.integers(0, 300), failed=st.integers(0, 3), largest=st.sampled_from((1, 2**40))
 )
 def test_what_is_sealed_reads_back_equal(seed: int, rows: int, failed: int, largest: int) -> None:
-    maker = HistoryMaker(Random(seed), amount_max=largest)
+    maker = HistoryMaker(Random(seed), amount_max=largest, is_new=bool(seed % 2))
     segment = segment_of(maker.segment(rows, failed=failed))
 
-    for table in (table for table in TABLES if len(segment.tables[table.name])):
+    for table in (table for table in tables_of(segment.version) if len(segment.tables[table.name])):
         columns = segment.tables[table.name]
         data = STORE.encode(columns, {"said": "it's so"})
         again = STORE.decode("a file", data, Rows(columns.table, columns.first, len(columns)))
@@ -110,6 +112,22 @@ def test_another_value_anywhere_is_another_digest(change: object) -> None:
     start = genesis(CLUSTER)
     assert segment_of(rows).digest(start) == segment_of(rows).digest(start)
     assert segment_of(changed).digest(start) != segment_of(rows).digest(start)
+
+
+def test_each_value_of_version_4_counts_for_the_digest_of_an_otherwise_old_segment() -> None:
+    rows = segments(2, 20)[0]
+    of_accounts = {"callers": ["a", "", ""], "metadata": ["", "{}", ""], "first_rows": array("q", [0, 0, 1])}
+    changes = [
+        *({"refusals": [NO_REFUSAL, one]} for one in (Refusal(result=1), Refusal(place=1), Refusal(caller="a"))),
+        *({"accounts": structs.replace(rows.accounts, **{name: cells})} for name, cells in of_accounts.items()),
+        *(with_last(rows, name, lambda _: "a") for name in ("caller", "metadata", "transaction_id")),
+    ]
+
+    changed = [segment_of(structs.replace(rows, **change)) for change in changes]
+
+    assert segment_of(rows).version == 1
+    assert {segment.version for segment in changed} == {4}
+    assert len({segment.digest(b"") for segment in changed}) == len(changes)
 
 
 def test_texts_cut_in_another_place_are_another_digest() -> None:

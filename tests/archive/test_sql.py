@@ -17,7 +17,10 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.shelf import Shelf
 from raftpay.archive.sql import ask
 from raftpay.errors import QueryError
-from raftpay.ledger.transfers import EXPIRY, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger import CreateTransferResult
+from raftpay.ledger.metadata import pairs_of
+from raftpay.ledger.notes import NoteKind
+from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, REVERSAL, VOID
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import RealDisk
 from raftpay_cli.root import root
@@ -31,14 +34,17 @@ KINDS = {0: "transfer", PENDING: "pending", POST: "post", VOID: "void", REVERSAL
 class Sealed:
     """A data directory with three segments, and the same rows in a list."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *, is_upgraded: bool = False) -> None:
         self.path, self.plain, self.maker = path, SealedInMemory(), HistoryMaker(Random(1))
+        self.opened = []
         directory = DataDirectory.open(path, cluster_id=CLUSTER, node_name="n1")
         archive = Archive.open(directory.disk, CLUSTER, STORE)
         for rows in (40, 0, 50):
             segment = self.maker.segment(rows, failed=2, accounts=2)
             run(archive.seal(segment))
             self.plain.seal(segment)
+            self.opened.append(segment.accounts)
+            self.maker.is_new = is_upgraded
         archive.close()
         directory.close()
 
@@ -122,8 +128,37 @@ def test_accounts_have_their_balances_at_the_end_of_what_is_sealed(sealed: Seale
     assert found == list(zip(books.account_ids, books.currencies, *books.balances, strict=True))
 
 
+def test_metadata_callers_transactions_and_reasons_stand_beside_older_rows(tmp_path: Path) -> None:
+    sealed = Sealed(tmp_path / "n1", is_upgraded=True)
+    plain, ids = sealed.plain, sealed.maker.books.account_ids
+    rows = [row for row in plain.movements if row.flags != NOTE]
+    notes = [row for row in plain.movements if row.flags == NOTE]
+    metadata = [text for opened in sealed.opened for text in opened.metadata]
+    for note in notes:
+        metadata[note.debit] = note.metadata if note.code == NoteKind.METADATA else metadata[note.debit]
+    refusals = [plain.by_id[id_].refusal for id_ in plain.failed]
+
+    assert {note.code for note in notes} == {NoteKind.TRANSACTION, NoteKind.METADATA, NoteKind.FREEZE}
+    assert sealed.ask("SELECT row, caller, metadata, transaction_id, metadata->>'order' FROM transfers ORDER BY 1") == [
+        (row.row, row.caller, row.metadata or "{}", row.transaction_id, pairs_of(row.metadata).get("order"))
+        for row in rows
+    ]
+    assert sealed.ask("SELECT id, first_row, legs, caller, metadata, reverses FROM transactions ORDER BY 2") == [
+        (note.id, note.link, note.row - note.link, "shop", note.metadata or "{}", None) for note in notes if note.id
+    ]
+    assert sealed.ask("SELECT account, kind, timestamp FROM account_changes ORDER BY row") == [
+        (ids[note.debit], NoteKind(note.code).name.lower(), 17) for note in notes if not note.id
+    ]
+    assert sealed.ask("SELECT metadata, entries FROM accounts ORDER BY number") == [
+        (text or "{}", len(plain.histories.get(number, ()))) for number, text in enumerate(metadata)
+    ]
+    assert sealed.ask("SELECT reason, caller FROM failed ORDER BY number") == [
+        (CreateTransferResult(one.result).name.lower() if one.result else None, one.caller) for one in refusals
+    ]
+
+
 def test_failed_ids_and_segments_can_be_asked_for(sealed: Sealed) -> None:
-    assert [id_ for _, id_ in sealed.ask("SELECT * FROM failed ORDER BY number")] == sealed.plain.failed
+    assert [id_ for _, id_, *_ in sealed.ask("SELECT * FROM failed ORDER BY number")] == sealed.plain.failed
     assert sealed.ask("SELECT number, first_row, rows, failed FROM segments") == [
         (0, 0, 40, 2),
         (1, 40, 0, 2),

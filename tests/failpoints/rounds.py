@@ -104,5 +104,5 @@ def check_at_the_end(cluster: FailpointCluster) -> None:
 def _sealed(cluster: FailpointCluster, name: str) -> tuple[set[str], list[int]]:
     """The node's files of history, and of which segments its runs of ids are: which are merged is its own affair."""
     runs = (segments_of(path) for path in cluster.files(name, "index/*.run"))
-    covered = [segment for first, last in filter(None, runs) for segment in range(first, last + 1)]
+    covered = [segment for span in filter(None, runs) for segment in span]
     return cluster.files(name, "archive/*") | cluster.files(name, "index/*.lookup"), sorted(covered)

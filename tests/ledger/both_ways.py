@@ -23,10 +23,10 @@ from msgspec.structs import replace
 from raftpay import native
 from raftpay.archive.chain import about, manifest_of
 from raftpay.archive.columns import segment_of
-from raftpay.archive.ids import Key, run_of
+from raftpay.archive.keys import Hasher
 from raftpay.archive.lookup import encode_lookup
 from raftpay.archive.parquet_file import parquet_file
-from raftpay.archive.runs import encode_run
+from raftpay.archive.run_writing import of_segment, write_run
 from raftpay.ledger import (
     AMOUNT_MAX,
     Account,
@@ -44,6 +44,8 @@ from raftpay.ledger.logged import read_command
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.ledger.window import WindowSizes
+from raftpay.storage.files import finish
+from raftpay.storage.overlay import file_in_memory
 from tests.ledger.random_commands import (
     BALANCING,
     CLOSING,
@@ -65,7 +67,7 @@ LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 CAPPED = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 REFERENCES = ("", "", "rent", "Müller 7", "家賃", "r" * 140, "é" * 140)
 
-KEY = Key(7)
+HASHER = Hasher(7)
 Sent = TypeVar("Sent")
 
 
@@ -241,7 +243,9 @@ def sealed_files(rows: SegmentRows) -> Iterator[bytes]:
         if len(columns):
             yield parquet_file(columns, about(manifest))
     yield from encode_lookup(segment, manifest, [])
-    yield from encode_run(run_of(KEY, segment.ids, 0, 0), KEY, manifest.digest)
+    run = file_in_memory("run", ())
+    finish(write_run(run, *of_segment(HASHER, segment, manifest)))
+    yield run.pread(run.size(), 0)
 
 
 def compare(seeds: list[int]) -> Counter[str]:

@@ -1,6 +1,7 @@
 """A SealedHistory in the plainest way: a list of rows, walked from end to end for each question. It is the measure for
 the one that reads files."""
 
+import json
 from collections.abc import Iterator, Sequence
 from operator import eq
 from typing import TypeVar
@@ -8,7 +9,7 @@ from typing import TypeVar
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, Balances, FailedId, RowQuery, SegmentRows
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.transfers import EXPIRY, POST, VOID, balance_change
+from raftpay.ledger.transfers import EXPIRY, NOTE, POST, TARGETED, VOID, balance_change
 
 Row = TypeVar("Row")
 
@@ -51,8 +52,8 @@ class SealedInMemory:
                 assert movement.id not in self.by_id
                 self.by_id[movement.id] = movement
             self._note(movement)
-        for transfer_id in segment.failed:
-            self.by_id[transfer_id] = FailedId(self.first + len(self.failed))
+        for transfer_id, refusal in zip(segment.failed, segment.refusals, strict=True):
+            self.by_id[transfer_id] = FailedId(self.first + len(self.failed), refusal)
             self.failed.append(transfer_id)
         self.segments_of.update(dict.fromkeys((*segment.cells.ids, *segment.failed), segment.number))
         self.account_currencies[segment.accounts.first :] = segment.accounts.currencies
@@ -60,6 +61,8 @@ class SealedInMemory:
         self.segments += 1
 
     def _note(self, movement: Movement) -> None:
+        if movement.flags == NOTE:
+            return
         reserved = movement.target_amount if movement.flags & (POST | VOID | EXPIRY) else 0
         pending, posted = balance_change(movement.flags, movement.amount, reserved)
         for account, place in ((movement.debit, 0), (movement.credit, 2)):
@@ -71,7 +74,8 @@ class SealedInMemory:
 
     # What the ledger asks.
 
-    def may_contain(self, ids: Sequence[str], *, segments: int) -> list[str]:
+    def may_contain(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
+        yield from ()
         self.asked.append(len(ids))
         # A filter errs now and then on the safe side; this one on every id with a 7 in it.
         return [id_ for id_ in ids if self.segments_of.get(id_, segments) < segments or "7" in id_]
@@ -81,7 +85,13 @@ class SealedInMemory:
         yield
         return {id_: self.by_id[id_] for id_ in ids if id_ in self.by_id}
 
-    def end_before(self, time: int) -> int:
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, list[Movement]]]:
+        yield
+        later = [movement for movement in self.movements if movement.row < end and movement.flags & TARGETED]
+        return {row: found for row in rows if (found := [movement for movement in later if movement.link == row])}
+
+    def end_before(self, time: int) -> Slices[int]:
+        yield
         return self.first + sum(movement.timestamp < time for movement in self.movements)
 
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[list[Movement]]:
@@ -93,9 +103,12 @@ class SealedInMemory:
         found = [movement for movement in ordered(span, query) if self._is_wanted(movement, query)]
         return found[: query.limit]
 
-    def balanced_rows(self, first: int, last: int) -> list[BalancedRow]:
+    def balanced_rows(self, first: int, last: int) -> Slices[list[BalancedRow]]:
+        yield
+
         def after(account: int, movement: Movement) -> Balances:
-            return next(row.balances for row in self.histories[account] if row.movement is movement)
+            past = [row.balances for row in self.histories.get(account, []) if row.movement.row <= movement.row]
+            return past[-1] if past else (0, 0, 0, 0)
 
         span = self.movements[first - self.first : last - self.first]
         return [BalancedRow(row, after(row.debit, row), after(row.credit, row)) for row in span]
@@ -124,7 +137,8 @@ class SealedInMemory:
 
     def _is_wanted(self, movement: Movement, query: RowQuery) -> bool:
         return (
-            movement.flags != EXPIRY
+            movement.flags not in (EXPIRY, NOTE)
+            and (query.metadata is None or query.metadata in json.loads(movement.metadata or "{}").items())
             and query.code in (None, movement.code)
             and query.reference in (None, movement.reference)
             and query.currency in (None, self.account_currencies[movement.debit])

@@ -2,14 +2,12 @@
 
 from array import array
 from random import Random
-from string import ascii_letters
 
 import msgspec
 import numpy as np
 import pytest
 
 from raftpay import native
-from raftpay.archive.ids import IdIndex, Key, Run, run_of
 from raftpay.archive.lookup import put_cells
 from raftpay.archive.parquet_file import packed_deltas
 from raftpay.ledger import (
@@ -195,34 +193,6 @@ def test_each_of_many_accounts_is_found_and_no_other() -> None:
 
     assert [found.credits_posted for found in ledger.lookup_accounts(names)] == [one.amount for one in paid]
     assert ledger.transfer_count == len(paid)
-
-
-def test_ids_of_any_length_have_the_same_fingerprints() -> None:
-    ids = [ascii_letters[:size].ljust(size, "-") for size in range(65)]
-
-    assert Key(1).fingerprints(joined_texts([ids])).tolist() == [*map(Key(1).fingerprint, ids)]
-
-
-def test_the_index_finds_exactly_the_sealed_ids_of_a_command() -> None:
-    """One that it misses would be paid again."""
-    index, sealed = IdIndex(Key(1)), list[str]()
-    for segment, count in enumerate((1, 0, 2, 65, 1000, 30_000)):
-        ids = [f"{segment}-{number}" for number in range(count)]
-        index.add(run_of(index.key, ids, segment, len(sealed)))
-        sealed += ids
-
-    assert index.may_contain(joined_texts([[f"new-{id_}" for id_ in sealed], sealed])) == sealed
-
-
-def test_fingerprints_are_found_however_unevenly_they_are_spread() -> None:
-    passing = native.sealing.Filter(np.full(2, 2**64 - 1, np.uint64), 1)
-    for least in (0, 2**63, 2**64 - 4000):
-        wanted = array("Q", range(least, least + 4000))
-        run = Run((0, 0), 0, np.repeat(np.array(wanted[1::2], np.uint64), 2), np.arange(4000, dtype=np.uint32))
-
-        assert passing.places(wanted, (run,), 4000) == [*range(1, 4000, 2)]
-        # Of two equal fingerprints, only the first has an ordinal below the end.
-        assert passing.places(wanted, (run,), 2001) == [*range(1, 2002, 2)]
 
 
 @pytest.mark.parametrize(

@@ -15,15 +15,15 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.archive.plain_store import PlainStore
 from raftpay.ledger import Account, AccountQuery, AccountsQuery, Ledger, Transfer, TransferFlag, TransferQuery
-from raftpay.ledger.slices import Slices, at_once
+from raftpay.ledger.slices import Job, Slices, at_once
 from raftpay.ledger.types import BATCH_EVENTS_MAX, TIME_MAX, Command, CreateAccounts, CreateTransfers
 from raftpay.ledger.window import WindowSizes
 from raftpay.replica.machine import COMMAND_VERSION, Machine
+from raftpay.storage.files import finish
 from raftpay.storage.sim_disk import SimDisk, SimFile
 
 TRANSFERS: Final = 16_000
 PER_SEGMENT: Final = 100
-READS_MAX: Final = 400
 
 
 class CountedFile(SimFile):
@@ -60,6 +60,8 @@ class Books:
         sizes = WindowSizes(block_entries=PER_SEGMENT, segment_entries=PER_SEGMENT)
         self.ledger = Ledger(SealedFiles(self.archive), sizes=sizes)
         self.machine, self.index, self.made = Machine(self.ledger), 0, 0
+        self.jobs: list[Job] = []
+        self.machine.on_job = self.jobs.append
         accounts = [Account(id_, "EUR") for id_ in ("sleeper", *(f"a{number}" for number in range(8)))]
         self.ledger.apply(Command(1, [CreateAccounts(accounts)]))
         while self.made < made:
@@ -84,7 +86,7 @@ class Books:
         self.machine.apply(self.index, payload)
 
     def most_work(self, ask: Callable[["Books"], object]) -> tuple[int, int]:
-        """The most calls, and the most reads, of any slice of a request."""
+        """The most calls, and the most reads, of any slice of a request. Its jobs run off the event loop."""
         self.archive.close()  # All files are opened again.
         calls = most_calls = most_reads = 0
 
@@ -98,9 +100,12 @@ class Books:
             calls, reads = 0, self.disk.reads
             sys.setprofile(count)
             request = request or ask(self)
-            is_over = not isinstance(request, Iterator) or next(request, self) is self
+            is_over = not isinstance(request, Iterator) or (step := next(request, self)) is self
             sys.setprofile(None)
             most_calls, most_reads = max(most_calls, calls), max(most_reads, self.disk.reads - reads)
+            self.jobs += [step] if not is_over and isinstance(step, Job) else []
+            while self.jobs:
+                finish(self.jobs.pop().steps)
         return most_calls, most_reads
 
 
@@ -147,7 +152,7 @@ def test_no_slice_of_a_request_is_more_work_than_a_full_batch(books: Books, full
     calls, reads = books.most_work(REQUESTS[name])
 
     assert calls <= full_batch
-    assert reads <= READS_MAX
+    assert reads == 0
 
 
 QUESTIONS: dict[str, Callable[[Ledger], Slices[object]]] = {

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from raftpay.config import LimitsConfig
 from raftpay.fronts.rpc import BULK_BYTES, BULK_PER_TURN, ClientFront
 from raftpay.fronts.rpc_calls import RpcCall
+from raftpay.ledger.slices import waited
 from raftpay.service.calls import Call
 from raftpay.service.questions import Questions
 from raftpay.wire.rpc import encode_request
@@ -17,7 +18,7 @@ def test_a_question_waits_for_one_step_of_each_other_connection() -> None:
     """And not for the hundred questions, of a thousand steps each, that one of them has asked before."""
 
     async def scenario() -> None:
-        questions = Questions("n1")
+        questions = Questions("n1", lambda job, then: then())
         greedy, modest = Collected(), Collected()
         steps_done = steps_before_modest = 0
 
@@ -48,9 +49,34 @@ def test_a_question_waits_for_one_step_of_each_other_connection() -> None:
     run_scenario(scenario)
 
 
+def test_a_question_that_waits_for_the_disk_holds_up_only_its_own_connection() -> None:
+    async def scenario() -> None:
+        jobs = []
+        questions = Questions("n1", lambda job, then: jobs.append((job, then)))
+        reader, other = Collected(), Collected()
+
+        def answer(call: Call, *, is_cold: bool) -> Iterator[None]:
+            call.answer((yield from waited(lambda: "read")) if is_cold else "known")
+
+        for number, outlet in enumerate((reader, reader, other)):
+            call = RpcCall(outlet, number)
+            questions.add(call, answer(call, is_cold=number == 0))
+        await until(lambda: other.responses)
+        assert not reader.responses
+
+        ((job, then),) = jobs
+        list(job.steps)
+        then()
+        await until(lambda: len(reader.responses) == 2)
+
+        assert [bytes(message.result) for message in reader.messages()] == [b"\xa4read", b"\xa5known"]
+
+    run_scenario(scenario)
+
+
 def test_a_question_that_raises_is_the_only_one_refused() -> None:
     async def scenario() -> None:
-        questions = Questions("n1")
+        questions = Questions("n1", lambda job, then: then())
         client = Collected()
 
         def answer(call: Call, reply: int) -> Iterator[None]:

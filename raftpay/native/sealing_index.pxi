@@ -1,0 +1,313 @@
+# The inner loops of the index (archive/keys.py, filters.py, reading.py). Part of sealing.pyx.
+# Texts come as their UTF-8, one after the other, and an array of where each ends.
+
+cdef extern from *:
+    """
+    #include <errno.h>
+    #include <sys/uio.h>
+    #include <unistd.h>
+    #ifdef __linux__
+    #include <sys/syscall.h>
+    #endif
+
+    static inline unsigned long long folded(unsigned long long one, unsigned long long other) {
+        __uint128_t product = (__uint128_t)one * other;
+        return (unsigned long long)product ^ (unsigned long long)(product >> 64);
+    }
+
+    /* preadv2 with RWF_NOWAIT, as a system call because older C libraries lack the function. */
+    static inline int read_cached(int descriptor, char *to, size_t size, long long offset) {
+    #ifdef SYS_preadv2
+        struct iovec part = {to, size};
+        return syscall(SYS_preadv2, descriptor, &part, 1, offset, 0L, 8) == (long)size;
+    #else
+        return 0;
+    #endif
+    }
+
+    static inline int read_waiting(int descriptor, char *to, size_t size, long long offset) {
+        ssize_t done;
+        do done = pread(descriptor, to, size, offset); while (done < 0 && errno == EINTR);
+        return done == (ssize_t)size;
+    }
+    """
+    uint64 folded(uint64 one, uint64 other) noexcept nogil
+    bint read_cached(int descriptor, char *to, size_t size, int64 offset) noexcept nogil
+    bint read_waiting(int descriptor, char *to, size_t size, int64 offset) noexcept nogil
+
+cdef enum:
+    ID_LENGTH_MAX = 64
+    UUID_LENGTH = 36
+    UUID_VERSION_PLACE = 14
+    PAGE_BYTES = 4096
+    # A block of a filter: 15 words of bits, and their checksum.
+    FILTER_BYTES = 64
+    FILTER_WORDS = 15
+    FILTER_BLOCKS_PER_PAGE = 63
+    FILTER_BITS_PER_KEY = 7
+    # How many fingerprints ahead the filter is loaded.
+    AHEAD = 16
+
+cdef uint64 ODD = 0x9E3779B97F4A7C15
+cdef array _PLACES = array("q"), _PRINTS = array("Q")
+
+
+cdef inline const int64 *_cells(array column) except NULL:
+    assert column.ob_descr.itemsize == 8
+    return column.data.as_longlongs if len(column) else <const int64 *>&ODD
+
+
+cdef inline const int64 *_ends_in(bytes data, array ends) except NULL:
+    cdef const int64 *found = _cells(ends)
+    assert not len(ends) or found[len(ends) - 1] <= len(data)
+    return found
+
+
+def fingerprints(bytes data not None, array starts, array ends not None, tuple key not None):
+    """As archive.keys.fingerprints."""
+    cdef uint64 seed = key[0], factor = key[1], mark = key[2], state, word
+    cdef const int64 *end = _ends_in(data, ends)
+    cdef const int64 *start = NULL
+    if starts is not None:
+        assert len(starts) == len(ends)
+        start = _cells(starts)
+    cdef const char *text = data
+    cdef array found = clone(_PRINTS, len(ends), zero=False)
+    cdef Py_ssize_t place, at, size
+    for place in range(len(ends)):
+        at = start[place] if start != NULL else end[place - 1] if place else 0
+        state, size = seed, end[place] - at
+        while at + 8 <= end[place]:
+            memcpy(&word, text + at, 8)
+            state = folded(state ^ word, factor)
+            at += 8
+        if at < end[place]:
+            if end[place] >= 8:
+                memcpy(&word, text + end[place] - 8, 8)
+                word >>= 8 * (at + 8 - end[place])
+            else:
+                word = 0
+                memcpy(&word, text + at, end[place] - at)
+            state = folded(state ^ word, factor)
+        found.data.as_ulonglongs[place] = folded(state ^ <uint64>size, factor) >> 1 | mark
+    return found
+
+
+def pairs(bytes data not None, array ends not None):
+    """As archive.keys.pairs."""
+    cdef const int64 *end = _ends_in(data, ends)
+    cdef const char *text = data
+    # The shortest pair has five characters.
+    cdef Py_ssize_t room = len(data) // 5, count = 0, place, at = 0, start = 0, quotes
+    cdef array starts = clone(_PLACES, room, zero=False), stops = clone(_PLACES, room, zero=False)
+    cdef array owners = clone(_PLACES, room, zero=False)
+    for place in range(len(ends)):
+        quotes = 0
+        while at < end[place]:
+            if text[at] == b"\\":
+                at += 1
+            elif text[at] == b'"':
+                if not quotes:
+                    start = at
+                quotes = (quotes + 1) % 4
+                if not quotes and count < room:
+                    starts.data.as_longlongs[count], stops.data.as_longlongs[count] = start, at + 1
+                    owners.data.as_longlongs[count] = place
+                    count += 1
+            at += 1
+        at = end[place]
+    return starts[:count], stops[:count], owners[:count]
+
+
+cdef inline Py_ssize_t _family(const char *text, Py_ssize_t size) noexcept nogil:
+    """As archive.keys._family, for an id of 1 to ID_LENGTH_MAX bytes."""
+    return 0 if size == UUID_LENGTH and text[UUID_VERSION_PLACE] == b"7" else size
+
+
+def bounds_of(bytes data not None, array ends not None):
+    """As archive.keys.bounds_of."""
+    cdef const int64 *end = _ends_in(data, ends)
+    cdef const char *least[ID_LENGTH_MAX + 1]
+    cdef const char *greatest[ID_LENGTH_MAX + 1]
+    cdef const char *text = data
+    cdef Py_ssize_t place, size, family
+    memset(least, 0, sizeof(least))
+    for place in range(len(ends)):
+        size = end[place] - (end[place - 1] if place else 0)
+        assert size <= ID_LENGTH_MAX
+        if size:
+            family = _family(text, size)
+            if least[family] == NULL:
+                least[family] = greatest[family] = text
+            elif memcmp(text, greatest[family], size) > 0:
+                greatest[family] = text
+            elif memcmp(text, least[family], size) < 0:
+                least[family] = text
+        text += size
+    found = {}
+    for family in range(ID_LENGTH_MAX + 1):
+        if least[family] != NULL:
+            size = family or UUID_LENGTH
+            found[family] = least[family][:size], greatest[family][:size]
+    return found
+
+
+def within(bytes data not None, array ends not None, array places, dict bounds not None):
+    """As archive.keys.within."""
+    cdef const int64 *end = _ends_in(data, ends)
+    cdef const int64 *wanted = NULL
+    cdef const char *least[ID_LENGTH_MAX + 1]
+    cdef const char *greatest[ID_LENGTH_MAX + 1]
+    cdef const char *text
+    cdef Py_ssize_t at, place, start, size, family, count = len(ends), kept = 0
+    cdef bytes low, high
+    if places is not None:
+        wanted, count = _cells(places), len(places)
+    memset(least, 0, sizeof(least))
+    for family, (low, high) in bounds.items():
+        assert 0 <= family <= ID_LENGTH_MAX and len(low) == len(high) == (family or UUID_LENGTH)
+        least[family], greatest[family] = low, high
+    cdef array found = clone(_PLACES, count, zero=False)
+    for at in range(count):
+        place = at if wanted == NULL else wanted[at]
+        assert 0 <= place < len(ends)
+        start = end[place - 1] if place else 0
+        text, size = PyBytes_AS_STRING(data) + start, end[place] - start
+        if not 0 < size <= ID_LENGTH_MAX:
+            continue
+        family = _family(text, size)
+        if least[family] != NULL and memcmp(text, greatest[family], size) <= 0 <= memcmp(text, least[family], size):
+            found.data.as_longlongs[kept] = place
+            kept += 1
+    return found[:kept]
+
+
+cdef struct Shape:
+    uint64 id_blocks, other_blocks, first_page, salt
+
+
+cdef inline uint64 _block_of(uint64 fingerprint, const Shape *shape) noexcept nogil:
+    cdef uint64 share = fingerprint >> 31 & 0xFFFFFFFFULL
+    if fingerprint >> 63:
+        return shape.id_blocks + (share * shape.other_blocks >> 32)
+    return share * shape.id_blocks >> 32
+
+
+cdef inline uint32_t _next_bit(uint64 *state) noexcept nogil:
+    state[0] *= ODD
+    return (state[0] >> 32) * (32 * FILTER_WORDS) >> 32
+
+
+cdef inline bint _has(const uint32_t *block, uint64 fingerprint) noexcept nogil:
+    cdef uint32_t bit, found = 1
+    for _ in range(FILTER_BITS_PER_KEY):
+        bit = _next_bit(&fingerprint)
+        found &= block[bit >> 5] >> (bit & 31)
+    return found
+
+
+cdef inline uint32_t _checksum(const uint32_t *block, uint64 number) noexcept nogil:
+    cdef uint64 total = number * ODD, factor = ODD
+    cdef int place
+    for place in range(FILTER_WORDS):
+        factor *= ODD
+        total += block[place] * factor
+    return <uint32_t>(total >> 32) or 1
+
+
+def fill(uint32_t[:, ::1] blocks not None, uint64 first, const uint64[::1] prints not None, tuple described not None):
+    """As archive.filters.fill."""
+    cdef Shape shape = Shape(described[0], described[1], described[2], described[3])
+    cdef Py_ssize_t place
+    cdef uint64 state
+    cdef uint32_t bit
+    cdef uint32_t *block
+    assert blocks.shape[1] == FILTER_WORDS + 1
+    for place in range(len(prints)):
+        state = prints[place]
+        assert _block_of(state, &shape) - first < <uint64>blocks.shape[0]
+        block = &blocks[_block_of(state, &shape) - first, 0]
+        for _ in range(FILTER_BITS_PER_KEY):
+            bit = _next_bit(&state)
+            block[bit >> 5] |= 1U << (bit & 31)
+
+
+def sift(array prints not None, array places not None, tuple described not None, uint8_t[::1] memory, read):
+    """As archive.filters.sift."""
+    cdef Shape shape = Shape(described[0], described[1], described[2], described[3])
+    cdef const uint64 *known = <const uint64 *>_cells(prints)
+    cdef const int64 *wanted = _cells(places)
+    cdef Py_ssize_t at, count = len(places), passed = 0, missed = 0
+    cdef uint64 number, cached = 0 if memory is None else len(memory) // FILTER_BYTES
+    cdef array found = clone(_PLACES, count, zero=False), unknown = clone(_PLACES, count, zero=False)
+    cdef array offsets = clone(_PLACES, count, zero=False)
+    cdef uint32_t[FILTER_WORDS + 1] block
+    cdef const uint32_t *held
+    for at in range(count):
+        assert 0 <= wanted[at] < len(prints)
+    for at in range(count):
+        number = _block_of(known[wanted[min(at + AHEAD, count - 1)]], &shape)
+        if number < cached:
+            prefetch(&memory[number * FILTER_BYTES])
+        number = _block_of(known[wanted[at]], &shape)
+        held = <const uint32_t *>&memory[number * FILTER_BYTES] if number < cached else NULL
+        if held == NULL or not held[FILTER_WORDS]:
+            unknown.data.as_longlongs[missed] = wanted[at]
+            offsets.data.as_longlongs[missed] = (
+                (shape.first_page + number // FILTER_BLOCKS_PER_PAGE) * PAGE_BYTES
+                + number % FILTER_BLOCKS_PER_PAGE * FILTER_BYTES
+            )
+            missed += 1
+        elif _has(held, known[wanted[at]]):
+            found.data.as_longlongs[passed] = wanted[at]
+            passed += 1
+    cdef bytes data = read(offsets[:missed]) if missed else b""
+    assert len(data) == missed * FILTER_BYTES
+    for at in range(missed):
+        memcpy(block, PyBytes_AS_STRING(data) + at * FILTER_BYTES, FILTER_BYTES)
+        number = _block_of(known[unknown.data.as_longlongs[at]], &shape)
+        if block[FILTER_WORDS] != _checksum(block, shape.salt + number):
+            return None
+        if number < cached:
+            memcpy(&memory[number * FILTER_BYTES], block, FILTER_BYTES)
+        if _has(block, known[unknown.data.as_longlongs[at]]):
+            found.data.as_longlongs[passed] = unknown.data.as_longlongs[at]
+            passed += 1
+    return found[:passed]
+
+
+def gather(int descriptor, array offsets not None, Py_ssize_t size, bint may_wait):
+    """So many bytes of the file from each offset; None if one of them cannot be read, or not without waiting."""
+    cdef const int64 *offset = _cells(offsets)
+    cdef Py_ssize_t place, count = len(offsets)
+    cdef bytes data = PyBytes_FromStringAndSize(NULL, count * size)
+    cdef bytearray memory = bytearray(count)
+    cdef char *to = PyBytes_AS_STRING(data)
+    cdef char *is_read = PyByteArray_AS_STRING(memory)
+    cdef bint is_whole = True
+    if not may_wait:
+        for place in range(count):
+            if not read_cached(descriptor, to + place * size, size, offset[place]):
+                return None
+        return data
+    with nogil:
+        # An attempt that fails makes the kernel begin to read, so the disk works on all of them at once.
+        for place in range(count):
+            is_read[place] = read_cached(descriptor, to + place * size, size, offset[place])
+        for place in range(count):
+            if is_whole and not is_read[place]:
+                is_whole = read_waiting(descriptor, to + place * size, size, offset[place])
+    return data if is_whole else None
+
+
+def equal(bytes data not None, array ends not None, bytes wanted not None):
+    """The places of the texts that equal this one."""
+    cdef const int64 *end = _ends_in(data, ends)
+    cdef const char *text = data
+    cdef Py_ssize_t place, start = 0, size = len(wanted)
+    cdef list found = []
+    for place in range(len(ends)):
+        if end[place] - start == size and not memcmp(text + start, PyBytes_AS_STRING(wanted), size):
+            found.append(place)
+        start = end[place]
+    return found

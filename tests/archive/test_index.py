@@ -1,0 +1,345 @@
+"""The index on disk: it never misses a key, whatever is merged, cached, damaged or lost, and only jobs wait."""
+
+import os
+import tracemalloc
+from array import array
+from itertools import accumulate, islice
+from pathlib import Path
+from random import Random
+from uuid import UUID
+
+import numpy as np
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftpay import native
+from raftpay.archive import filters, keys, run_writing
+from raftpay.archive.archive import Archive
+from raftpay.archive.history import SealedFiles
+from raftpay.archive.keys import Entries, Hasher, Kind, Packed
+from raftpay.archive.reading import Reading
+from raftpay.archive.run_writing import merged, merged_head, publish_run
+from raftpay.archive.runs import Head, Run
+from raftpay.client import new_id
+from raftpay.errors import DiskFullError
+from raftpay.ledger.metadata import text_of
+from raftpay.ledger.slices import Job, at_once
+from raftpay.storage.disk import RealDisk, RealFile
+from raftpay.storage.files import read_whole
+from raftpay.storage.sim_disk import PowerLossError, SimDisk, SimFile
+from tests.archive.histories import PLAIN, HistoryMaker, run
+from tests.archive.test_history import STEADY, EagerArchive, SideBySide, check_ids, check_rows
+
+TEXTS = st.text('ab7":,\\\n\0ß🪙', max_size=16)
+compiled = pytest.mark.skipif(not native.IS_COMPILED, reason="compares the compiled code with Python")
+
+
+def written(disk, number, prints, base=0):
+    """A run in which the fingerprints lead to base, base + 1 …"""
+    prints = np.array(prints, np.uint64)
+    order, ids = np.argsort(prints, kind="stable"), int((prints < 2**63).sum())
+    head = Head(1, number, number, b"", base, base + len(prints), len(prints), ids, len(prints) - ids, {})
+    run(publish_run(disk, f"index/{number}", head, [Entries(prints[order], order.astype(np.uint32))]))
+    return head
+
+
+def reader(disk, name, head):
+    return Run(head, Reading(), lambda _: disk.open(name))
+
+
+@pytest.mark.parametrize("sizes", [(0, 0), (1, 0, 340), (341, 341, 1), (5000, 3, 9000, 700), (60_000, 60_000)])
+def test_a_merged_run_leads_from_each_key_to_its_rows_in_order(sizes, monkeypatch):
+    """Some keys fill many pages, and the steps of the merge end within them."""
+    monkeypatch.setattr(run_writing, "STEP_PAGES", 4)
+    dice, disk, base = Random(sum(sizes)), SimDisk(), 2**32 - 100
+    frequent = [0, 2**63 - 1, 2**63, 2**64 - 1, dice.getrandbits(64)]
+    prints = [dice.choice(frequent) if dice.random() < 0.5 else dice.getrandbits(64) for _ in range(sum(sizes))]
+    spans = zip(accumulate(sizes, initial=0), sizes, strict=False)
+    heads = {
+        f"index/{number}": written(disk, number, prints[first : first + size], base + first)
+        for number, (first, size) in enumerate(spans)
+    }
+    head = merged_head([*heads.values()])
+
+    run(publish_run(disk, "index/all", head, merged(disk, heads)))
+
+    whole, rows = reader(disk, "index/all", head), {}
+    for ordinal, one in enumerate(prints, base):
+        rows.setdefault(one, []).append(ordinal)
+    assert sorted(whole.sift(array("Q", prints), array("q", range(len(prints))))) == [*range(len(prints))]
+    assert not whole.has_bad_filter
+    for one in {*frequent, *prints[::197], 17}:
+        among = range(*sorted(dice.randint(base - 5, head.end + 5) for _ in range(2)))
+        for part in (among, range(base, head.end)):
+            expected = [ordinal for ordinal in rows.get(one, []) if ordinal in part]
+            assert [*whole.ordinals(one, part)] == expected
+            assert [*whole.ordinals(one, part[::-1])] == expected[::-1]
+
+
+def test_a_merge_needs_the_same_memory_for_any_size(tmp_path, monkeypatch):
+    monkeypatch.setattr(run_writing, "STEP_PAGES", 16)
+    disk, peaks = RealDisk(tmp_path), []
+    disk.make_folder("index")
+    for size in (20_000, 200_000):
+        prints = np.random.default_rng(1).integers(0, 2**63, (4, size), np.uint64)
+        heads = {f"index/{number}": written(disk, number, prints[number], number * size) for number in range(4)}
+        tracemalloc.start()
+        run(publish_run(disk, "index/all", merged_head([*heads.values()]), merged(disk, heads)))
+        peaks.append(tracemalloc.get_traced_memory()[1])
+        tracemalloc.stop()
+
+    assert peaks[1] < 1.2 * peaks[0]
+
+
+def test_few_keys_that_are_not_there_pass_a_filter():
+    disk, hasher = SimDisk(), Hasher(3)
+    there, others = (hasher.of(Kind.ID, Packed.of([f"{word}-{at}" for at in range(20_000)])) for word in "ab")
+
+    passed = reader(disk, "index/0", written(disk, 0, there)).sift(others, array("q", range(len(others))))
+
+    assert 0 < len(passed) < len(others) / 125
+
+
+@compiled
+@settings(STEADY, max_examples=60)
+@given(st.lists(TEXTS | st.uuids().map(str)), st.lists(st.dictionaries(TEXTS, TEXTS, max_size=3)))
+def test_compiled_code_makes_the_same_keys(texts, maps):
+    ids, cells, key = Packed.of(texts), Packed.of([*map(text_of, maps)]), (5, 2**63 + 12345, 0)
+    starts, ends, owners = keys.pairs(cells.data, cells.ends)
+    half = Packed.of(texts[::2])
+    bounds = keys.bounds_of(half.data, half.ends)
+
+    assert [cells.data[start:end].decode() for start, end in zip(starts, ends, strict=True)] == [
+        text_of({name: pairs[name]})[1:-1] for pairs in maps for name in sorted(pairs)
+    ]
+    assert native.sealing.pairs(cells.data, cells.ends) == (starts, ends, owners)
+    assert native.sealing.bounds_of(half.data, half.ends) == bounds
+    assert native.sealing.within(ids.data, ids.ends, None, bounds) == keys.within(ids.data, ids.ends, None, bounds)
+    for arguments in ((ids.data, None, ids.ends, key), (cells.data, starts, ends, key)):
+        assert native.sealing.fingerprints(*arguments) == keys.fingerprints(*arguments)
+
+
+@compiled
+def test_compiled_code_fills_and_reads_the_same_filter(monkeypatch):
+    dice, files, passed = Random(1), [], []
+    prints = array("Q", (dice.getrandbits(64) for _ in range(12_000)))
+    for is_compiled in (True, False):
+        monkeypatch.setattr(native, "IS_COMPILED", is_compiled)
+        disk = SimDisk()
+        one = reader(disk, "index/0", written(disk, 0, prints[:6000]))
+        one.memory = bytearray(20 * filters.BLOCK_BYTES)
+        files.append(read_whole(disk, "index/0"))
+        passed += [sorted(one.sift(prints, array("q", range(len(prints))))) for _ in range(2)]
+        assert not one.has_bad_filter
+
+    assert files[0] == files[1]
+    assert passed == [passed[0]] * 4
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    """The names of the simulated files that are read."""
+    names, pread = [], SimFile.pread
+    monkeypatch.setattr(SimFile, "pread", lambda file, *where: names.append(file.name) or pread(file, *where))
+    return names
+
+
+def test_ids_that_rise_are_ruled_out_without_a_read_whatever_other_ids_there_are(reads):
+    archive, dice = EagerArchive.open(SimDisk(), "pay-1", PLAIN, cache_bytes=0), Random(1)
+    maker, numbers = HistoryMaker(dice), iter(range(100, 10**6))
+    kinds = (new_id, lambda: f"order-{next(numbers)}", lambda: str(UUID(int=dice.getrandbits(128), version=4)))
+    maker._new_id = lambda name: dice.choice(kinds)() if name != "t0" else "zzz"
+    for _ in range(5):
+        run(archive.seal(maker.segment(100, failed=2)))
+    reads.clear()
+
+    rising = [make() for make in kinds[:2] for _ in range(1000)]
+    assert at_once(SealedFiles(archive).may_contain(rising, segments=5)) == []
+    assert reads == []
+    at_once(SealedFiles(archive).may_contain([kinds[2]()], segments=5))
+    assert reads
+
+
+def test_the_filters_in_memory_fit_into_the_cache_and_save_their_reads(reads):
+    archive, maker = EagerArchive.open(SimDisk(), "pay-1", PLAIN, cache_bytes=4096 + 1200), HistoryMaker(Random(1))
+    for _ in range(7):
+        run(archive.seal(maker.segment(200)))
+    files, ids = SealedFiles(archive), [*filter(None, maker.books.ids)]
+    at_once(files.may_contain(ids, segments=7))
+    reads.clear()
+
+    assert at_once(files.may_contain(ids, segments=7)) == ids
+
+    assert set(reads) == {"index/ids-00000000-00000003.run"}
+    assert sum(len(one.memory or b"") for one in archive.index.runs) <= 1200
+
+
+def test_runs_stay_few_and_a_start_reads_no_file_for_each_segment(reads, monkeypatch):
+    monkeypatch.setattr(Archive, "list_segments", 16)
+    disk, maker = SimDisk(), HistoryMaker(Random(1))
+    archive = Archive.open(disk, "pay-1", PLAIN)
+    for _ in range(86):
+        run(archive.seal(maker.segment(3)))
+    reads.clear()
+
+    again = Archive.open(disk, "pay-1", PLAIN)
+
+    assert [len(one.segments) for one in again.index.runs] == [64, 16, *[1] * 6]
+    assert len(set(reads)) == 8 + 2 * 5 + 6  # runs, lists and their catalogs, the segments after them
+    assert again.files == archive.files
+    ids = [*filter(None, maker.books.ids)]
+    assert at_once(SealedFiles(again).find(ids)).keys() == set(ids)
+
+
+def test_a_thorough_start_notices_that_an_old_file_is_gone():
+    pair = SideBySide(Random(1))
+    pair.seal(4, 20)
+    pair.disk.remove(pair.archive.files[0].name)
+
+    assert EagerArchive.open(pair.disk, "pay-1", PLAIN, is_thorough=True).segments == 0
+
+
+def test_runs_are_not_merged_past_what_their_offsets_can_tell_apart(monkeypatch):
+    monkeypatch.setattr("raftpay.archive.index.ORDINALS_MAX", 50)
+    archive, maker = EagerArchive.open(SimDisk(), "pay-1", PLAIN), HistoryMaker(Random(1))
+    for _ in range(8):
+        run(archive.seal(maker.segment(20)))
+
+    assert [len(one.segments) for one in archive.index.runs] == [2] * 4
+
+
+@pytest.mark.parametrize("page", ["filter", "leaf", "root", "gone", "unreadable", "another's"])
+def test_a_damaged_run_costs_time_and_no_answer_and_is_rebuilt_as_it_was(page):
+    pair, told = SideBySide(Random(3)), []
+    pair.seal(5, 300)
+    pair.archive.on_repaired = told.append
+    first, other = pair.archive.index.runs
+    before, layout = read_whole(pair.disk, first.name), first.layout
+    pages = {"filter": layout.filter.first_page, "leaf": layout.levels[0][0], "root": layout.levels[-1][0]}
+    if page in pages:
+        pair.disk.flip_bit(first.name, 4096 * pages[page] + 3)
+    elif page == "unreadable":
+        pair.disk.fail_sectors(first.name, 4096, len(before))
+    else:
+        pair.disk.remove(first.name)
+        if page != "gone":
+            pair.disk.create(first.name).pwrite(read_whole(pair.disk, other.name), 0)
+
+    check_ids(pair)
+    check_rows(pair)
+    assert pair.archive.index.damaged == {first.name}
+    while pair.archive.index.has_work:
+        run(pair.archive.index.work())
+
+    assert told == [first.name]
+    assert read_whole(pair.disk, first.name) == before
+    assert not [name for name in pair.disk.list("index") if name.endswith(".tmp")]
+    check_ids(pair)
+    assert not pair.archive.index.damaged
+
+
+def test_a_merge_that_meets_damage_has_the_run_rebuilt_first():
+    pair = SideBySide(Random(3))
+    pair.seal(3, 300)
+    first = pair.archive.index.runs[0]
+    pair.disk.flip_bit(first.name, 4096 * first.layout.levels[0][0])
+
+    pair.seal(1, 300)
+    while pair.archive.index.has_work:
+        run(pair.archive.index.work())
+
+    assert [len(one.segments) for one in pair.archive.index.runs] == [4]
+    check_ids(pair)
+
+
+def test_on_a_full_disk_a_damaged_run_waits_and_still_gives_right_answers():
+    pair = SideBySide(Random(3))
+    pair.seal(2, 100)
+    pair.disk.remove(pair.archive.index.runs[0].name)
+    pair.disk.capacity_bytes = 0
+
+    check_ids(pair)
+    with pytest.raises(DiskFullError):
+        run(pair.archive.index.work())
+
+    assert not pair.archive.index.has_work
+    check_ids(pair)
+
+
+def test_a_start_rebuilds_only_the_runs_that_are_lost(reads):
+    pair = SideBySide(Random(3))
+    pair.seal(7, 30)
+    pair.disk.flip_bit(pair.archive.index.runs[1].name, 20)
+    reads.clear()
+
+    pair.archive = EagerArchive.open(pair.disk, "pay-1", PLAIN)
+
+    assert {int(name[8:16]) for name in reads if name.endswith(".parquet")} == {4, 5}
+    check_ids(pair)
+
+
+def test_power_may_fail_at_every_operation_of_a_merge():
+    for moment in range(1000):
+        pair = SideBySide(Random(3))
+        pair.seal(3, 12)
+        segment = pair.maker.segment(10)
+        pair.plain.seal(segment)
+        pair.disk.interrupt(moment, PowerLossError())
+        try:
+            run(pair.archive.seal(segment))
+            break
+        except PowerLossError:
+            pair.disk.crash()
+
+        pair.archive = EagerArchive.open(pair.disk, "pay-1", PLAIN)
+        run(pair.archive.seal(segment))
+
+        check_ids(pair)
+        assert [name for name in pair.archive.derived if name.endswith(".run")] == [
+            f"index/{name}" for name in pair.disk.list("index") if name.endswith((".run", ".tmp"))
+        ]
+    assert [len(one.segments) for one in pair.archive.index.runs] == [4]
+
+
+def test_reads_go_on_at_every_step_of_a_merge():
+    pair = SideBySide(Random(3))
+    pair.seal(3, 200)
+    ids, segment = [*pair.plain.by_id], pair.maker.segment(10)
+    finding = pair.files.find(ids)
+    next(finding)
+
+    for _ in pair.archive.seal(segment):
+        assert at_once(pair.files.find(ids[::9])).keys() == set(ids[::9])
+
+    assert at_once(finding).keys() == set(ids)
+
+
+def test_only_jobs_wait_for_the_disk(tmp_path: Path, monkeypatch):
+    archive, maker = Archive.open(RealDisk(tmp_path), "pay-1", PLAIN, cache_bytes=0), HistoryMaker(Random(1))
+    for _ in range(3):
+        run(archive.seal(maker.segment(1000)))
+    ids, waits = [*islice(filter(None, maker.books.ids), 0, None, 10)], []
+    for owner, name in ((RealFile, "pread"), (os, "open"), (os, "stat")):
+        slow = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *a, slow=slow, **k: waits.append(slow) or slow(*a, **k))
+
+    def jobs_of_a_search():
+        slices, count = SealedFiles(archive).find(ids), 0
+        for step in slices:
+            assert not waits
+            if isinstance(step, Job):
+                run(step.steps)
+                count += 1
+                waits.clear()
+        assert not waits
+        return count
+
+    assert jobs_of_a_search() > 0
+    file = RealDisk(tmp_path).open(archive.index.runs[0].name)
+    can_try = native.IS_COMPILED and native.sealing.gather(file.fileno(), array("q", [0]), 1, False) is not None
+    file.close()
+    waits.clear()
+    # Now the files are open, and the kernel has their pages.
+    assert (jobs_of_a_search() == 0) == can_try
+    archive.close()
