@@ -68,6 +68,11 @@ class Copy:
             _close(file)
 
 
+def is_stream(path: Path) -> bool:
+    """Whether the path stands for an open descriptor, and says nothing about the file."""
+    return str(path) == "-" or str(path.parent) in ("/dev", "/dev/fd", "/proc/self/fd")
+
+
 def copy_file(path: Path, folder: Path) -> Copy:
     """Read the whole file. folder: for the unnamed copy; if it is not writable, the system's temporary folder is used.
 
@@ -99,7 +104,7 @@ def copy_file(path: Path, folder: Path) -> Copy:
                 f"{path} is being written to: run the command again when it is complete. Nothing was sent"
             )
         unless_whole.pop_all()
-        return Copy(copy, digest.hexdigest(), lines + (last != b"\n"), size, is_pipe or str(path) == "-", folder)
+        return Copy(copy, digest.hexdigest(), lines + (last != b"\n"), size, is_pipe or is_stream(path), folder)
 
 
 def _pieces(source: BinaryIO, path: Path, announced: int) -> Iterator[bytes]:

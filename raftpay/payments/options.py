@@ -10,6 +10,7 @@ from raftpay.errors import ConfigError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.payments import money
 from raftpay.payments.crew import WORKERS_MAX
+from raftpay.payments.kept import is_stream
 from raftpay.payments.layout import Layout
 
 BATCH_DEFAULT: Final = 1000
@@ -68,8 +69,7 @@ class PayOptions:
 
     @property
     def report_path(self) -> Path:
-        is_stream = str(self.path) == "-" or str(self.path.parent) in ("/dev", "/dev/fd", "/proc/self/fd")
-        path = Path("stdin") if is_stream else self.path
+        path = Path("stdin") if is_stream(self.path) else self.path
         return self.report or path.with_name(
             (path.stem if path.suffix.lower() == ".csv" else path.name) + ".rejected.csv"
         )

@@ -1,4 +1,6 @@
-"""Notices a paid file whose ids have lost their leading zeros in a spreadsheet: 101 would pay 000101 again."""
+"""Notices a paid file whose ids have lost their leading zeros in a spreadsheet: 101 would pay 000101 again, as
+would 101.0.
+"""
 
 from collections.abc import Iterable
 from typing import Final
@@ -15,11 +17,11 @@ _WIDTH_MAX: Final = 24
 
 
 async def check_zeros(batches: Iterable[Batch], client: AsyncClient, name: str) -> None:
-    """Raises ConfigError if a line was paid under an id that differs from its own only in leading zeros."""
+    """Raises ConfigError if a line was paid under an id that differs from its own only in such zeros."""
     sample, step, count = list[tuple[int, Transfer]](), 1, 0
     for batch in batches:
         for line, payment in zip(batch.lines, batch.events, strict=True):
-            if payment.id.isdigit() and isinstance(payment, Transfer):
+            if payment.id.removesuffix(".0").isdigit() and isinstance(payment, Transfer):
                 if count % step == 0:
                     sample.append((line, payment))
                 if len(sample) > _LINES_MAX:
@@ -28,8 +30,9 @@ async def check_zeros(batches: Iterable[Batch], client: AsyncClient, name: str) 
     others = [
         (line, payment, other)
         for line, payment in sample
-        for width in range(len(payment.id.lstrip("0")) or 1, _WIDTH_MAX + 1)
-        if (other := payment.id.lstrip("0").zfill(width)) != payment.id
+        for number in [str(int(payment.id.removesuffix(".0")))]
+        for width in range(len(number), _WIDTH_MAX + 1)
+        if (other := number.zfill(width)) != payment.id
     ]
     if not others:
         return
@@ -40,6 +43,6 @@ async def check_zeros(batches: Iterable[Batch], client: AsyncClient, name: str) 
         if paid is not None and (paid.debit_account, paid.credit_account, paid.amount) == said:
             raise ConfigError(
                 f"{name}, line {line} has the id {payment.id}, and the same payment was made with the id {other} at "
-                f"{moment(paid.timestamp)}. A spreadsheet may have changed the leading zeros. Nothing was sent. Use "
+                f"{moment(paid.timestamp)}. A spreadsheet may have changed its zeros. Nothing was sent. Use "
                 "the file with its original ids. Only if all of these are new payments: --run NAME pays them"
             )

@@ -164,6 +164,7 @@ REFUSALS = {
         HEADER + "a,b,1.00,EUR,\nTotal,,3.00,,\n",
         "the total is 3.00, but the lines above it add up to 1.00",
     ),
+    "a wrong total in one cell": (HEADER + "a,b,1.00,EUR,\nTotal: 3\n", "the total is 3"),
     "an amount alone": (HEADER + "a,b,1.00,EUR,\n,,1.00,,\na,b,1.00,EUR,\n", "debit_account is empty"),
     "a payment above the header": ("a,b,1,EUR,x\n" + HEADER, "line 1 is above the header"),
     "a last line with another separator": (HEADER + "a,b,1,EUR,\na;b;2;EUR;for May\n", "it has 1 fields"),
@@ -207,12 +208,25 @@ def test_a_workbook_has_the_digits_that_it_shows_and_the_rows_that_it_numbers():
 
 
 def test_an_overdraft_limit_limits_the_account_also_if_it_is_zero():
-    data = b"Account;Currency;Overdraft limit\na;eur;0,00\nb;EUR;1.500,00\nc;EUR;\n"
+    data = b"Account;Currency;Overdraft limit\na;eur;0,00\nb;EUR;1.500,00\nc;EUR;\nTotal;;1.500,00\n"
 
     accounts = events(read(data, noun=Noun.ACCOUNTS))
 
     limited = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     assert [(each.flags, each.overdraft_limit) for each in accounts] == [(limited, 0), (limited, 150000), (0, 0)]
+
+
+def test_a_cell_with_an_error_is_not_taken_for_empty():
+    data = io.BytesIO()
+    with xlsxwriter.Workbook(data, {"in_memory": True}) as book:
+        sheet = book.add_worksheet()
+        sheet.write_row("A1", ["id", "currency", "overdraft_limit"])
+        sheet.write_row("A2", ["total", "EUR"])
+        sheet.write_formula("C2", "=NA()", None, "#N/A")
+
+    (rejection,) = rejections(read(data.getvalue(), noun=Noun.ACCOUNTS))
+
+    assert "'#N/A' is not an amount" in rejection.reason
 
 
 def test_columns_of_metadata_are_kept():

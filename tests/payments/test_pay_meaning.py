@@ -375,6 +375,7 @@ def test_ids_that_have_lost_their_zeros_pay_nobody_twice(office: Office) -> None
 
     assert office.pay("id," + HEADER + "101,firm,ann,5,EUR,\n") == 2
     assert "the same payment was made with the id 000101" in office.said
+    assert office.pay("id," + HEADER + "101.0,firm,ann,5,EUR,\n") == 2
     assert office.pay("id," + HEADER + "101,firm,ann,6,EUR,\n") == 0
 
 

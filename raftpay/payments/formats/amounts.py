@@ -90,7 +90,9 @@ class Amounts:
         if len(rest[0]) < 3 and (self.places(currency) == 0 or ("." in cell and self.places(currency) >= 3)):
             return
         # A program writes every field, and a column that has other numbers may have this one too.
-        is_number = self._is_told or (is_even and (column in ("code", "timeout_s") or self._survey.has_numbers_beside))
+        is_number = self._is_told or (
+            is_even and (column in ("code", "pending", "timeout_s") or self._survey.has_numbers_beside)
+        )
         if rest[1] or not is_number:
             raise money.AmountError(
                 f"{cell},{beside} may be one amount, cut in two at its comma. If it is, put it in double quotes; if "

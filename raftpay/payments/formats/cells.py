@@ -7,16 +7,20 @@ memory as a rectangle: two cells in opposite corners would take all memory, and 
 
 import contextlib
 import datetime
+import io
 import json
+import re
 import resource
 import sys
+import zipfile
 from decimal import Decimal
-from typing import Final
+from typing import BinaryIO, Final
 
 MEMORY_BYTES_MAX: Final = 448 * 2**20
 CPU_S_MAX: Final = 60
 # A spreadsheet keeps and shows so many digits. What a float has beyond them is noise.
 _DIGITS: Final = 15
+_ERROR: Final = re.compile(rb'(<(?:\w+:)?c [^<>]*\bt=)"e"')
 
 
 def _cell(value: object) -> str | list[str]:
@@ -29,6 +33,21 @@ def _cell(value: object) -> str | list[str]:
     return value.isoformat() if isinstance(value, datetime.date) else str(value)
 
 
+def _with_errors_as_text(file: BinaryIO) -> BinaryIO:
+    """The library reads a cell with #N/A as empty, which would be no overdraft limit, or no hold."""
+    if zipfile.is_zipfile(file):
+        with zipfile.ZipFile(file) as archive:
+            sheets = [name for name in archive.namelist() if name.startswith("xl/worksheets/")]
+            if any(b't="e"' in archive.read(name) for name in sheets):
+                file = io.BytesIO()
+                with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as changed:
+                    for name in dict.fromkeys(archive.namelist()):
+                        data = archive.read(name)
+                        changed.writestr(name, _ERROR.sub(rb'\1"str"', data) if name in sheets else data)
+    file.seek(0)
+    return file
+
+
 def main() -> None:
     from python_calamine import CalamineWorkbook, SheetTypeEnum, SheetVisibleEnum  # noqa: PLC0415 - only in this process
 
@@ -37,8 +56,7 @@ def main() -> None:
         # A lower limit may be in force already.
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(limit, (most, most))
-    sys.stdin.buffer.seek(0)
-    book = CalamineWorkbook.from_filelike(sys.stdin.buffer)
+    book = CalamineWorkbook.from_filelike(_with_errors_as_text(sys.stdin.buffer))
     for about in book.sheets_metadata:
         if about.typ != SheetTypeEnum.WorkSheet or about.visible != SheetVisibleEnum.Visible:
             continue

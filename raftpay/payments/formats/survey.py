@@ -95,18 +95,24 @@ class Survey:
         if cells[0].lstrip("\ufeff") == columns.names[0].strip() and record.fields[1:] == columns.names[1:]:
             self.aside[record.line] = None
             return True
-        if is_payment:
+        # An account may well be called total, and has a currency.
+        place = columns.places.get("currency")
+        is_account = "credit_account" not in columns.places and (place is None or any(cells[place : place + 1]))
+        if is_payment or (is_account and len(cells) > 1):
             return False
         filled = [cell for cell in cells if cell]
+        if len(filled) == 1 and _TOTAL(filled[0]) and written.split(rest := filled[0].partition(" ")[2]):
+            self.aside[record.line] = rest
+            return True
         if len(filled) == 1 and " " in filled[0] and not (_LIKE_DATA.search(filled[0]) or written.split(filled[0])):
             (self.aside if filled[0].startswith("#") else self._trailing)[record.line] = None
             return True
-        return "credit_account" in columns.places and self._is_total(record, cells)
+        return columns.amount in columns.places and self._is_total(record, cells)
 
     def _is_total(self, record: Record, cells: list[str]) -> bool:
         places = self._columns.places
-        place, payee = places[self._columns.amount], places["credit_account"]
-        # With a payee, "Total" elsewhere is a reference or a name.
+        place, payee = places[self._columns.amount], places.get("credit_account", places.get("id", 0))
+        # With a payee or an account, "Total" elsewhere is a reference or a name.
         labels = cells[payee : payee + 1] if payee < len(cells) and cells[payee] else cells
         if any(map(_TOTAL, labels)):
             numbers = [cell for cell in record.fields if written.split(cell)]

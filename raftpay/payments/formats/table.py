@@ -207,6 +207,10 @@ class Table(Source):
         for name in _IDS:
             if _IBAN.fullmatch(fields.get(name, "").strip()):
                 fields[name] = fields[name].replace(" ", "")
+        for name in ("code", "timeout_s"):
+            # As pandas writes whole numbers in a column with gaps.
+            if name in fields:
+                fields[name] = fields[name].strip().removesuffix(".0")
         if "currency" in fields:
             fields["currency"] = written.currency_code(fields["currency"])
         for name, given in self._columns.values.items():
@@ -251,7 +255,7 @@ class Table(Source):
             or not name
             or (name == "currency" and last.upper() in money.EXPONENTS)
             or (name == "pending" and last.lower() in ("true", "false", "yes", "no"))
-            or (name == "amount" and self._has_all_decimals(cells))
+            or (name in ("amount", "overdraft_limit") and self._has_all_decimals(cells))
         )
         if (
             not is_whole
@@ -302,7 +306,9 @@ class Table(Source):
                 )
             elif line not in self._survey.aside:
                 value = self._value(fields.get(columns.amount, ""), currency)
-                is_complete &= value is not None
+                is_complete &= value is not None or (
+                    columns.amount == "overdraft_limit" and not fields.get(columns.amount)
+                )
                 for sums in (overall, section):
                     for unit in {"", currency}:
                         sums[unit] = sums.get(unit, Decimal()) + (value or 0)
