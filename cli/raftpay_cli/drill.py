@@ -178,7 +178,7 @@ def gray(
     """
     options = GrayOptions(kinds or list(SICKNESSES), [role] if role else ROLES, int(nodes), calm, sick_s)
     scope = f"The {' or a '.join(options.roles)} falls sick: {', '.join(options.kinds)}"
-    course = Course("gray", scope, nodes=options.nodes)
+    course = Course("gray", scope, cluster_id="one for each case", nodes=options.nodes)
     return _run(settings, course, out, lambda folder: drill_gray(options, folder, course, say))
 
 

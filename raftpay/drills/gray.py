@@ -109,8 +109,7 @@ def drill_gray(options: GrayOptions, folder: Path, course: Course, say: Callable
 def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: float) -> Case:
     (sickness, cause), acks = SICKNESSES[kind], rounds.payers.acks
     rounds.go_on(options.calm_s)
-    calm = [f"{node or 'the cluster'} {said} before" for node, said in rounds.said]
-    rounds.said, rounds.leaders = {}, []
+    calm, rounds.said, rounds.leaders = rounds.said, {}, []
     node = next(name for name in rounds.cluster.names if (name == rounds.leader) == (role == "leader"))
     sick_at = time.monotonic()
     rounds.cluster.slow(node, sickness)
@@ -131,7 +130,9 @@ def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: 
         node=node,
         sickness=str(sickness),
         lasted=Span(sick_at + shift_s, after.end_s + shift_s),
-        detected_s=min(said.values(), default=None),
+        detected_s=min(
+            (at_s for pair, at_s in said.items() if pair == (node, cause) or pair not in calm), default=None
+        ),
         diagnosed_s=said.get((node, cause)),
         handed_over_s=rounds.leaders[0] - sick_at if rounds.leaders else None,
         leader_changes=len(rounds.leaders),
@@ -139,7 +140,8 @@ def _case(kind: str, role: str, options: GrayOptions, rounds: _Rounds, shift_s: 
         before_ms=before_ms,
         during_ms=pace(acks, Span(sick_at, sick_at + (healed_s() or after_at - sick_at))).p50_ms,
         after_ms=pace(acks, after).p50_ms,
-        wrong=[*calm, *(f"{other} {why}" for other, why in said if other not in (None, node))],
+        wrong=[f"{other or 'the cluster'} {why} while calm" for other, why in calm]
+        + [f"{other} {why}" for other, why in said if other not in (None, node)],
     )
 
 

@@ -21,6 +21,7 @@ from raftpay.operations import Asked, Lookup, OfAccounts, OfTransfers, Operation
 from raftpay.ops.check import Check, check_books
 from raftpay.ops.probe import ask_all, ask_patiently
 
+ALL_THERE: Final = "every acknowledged payment is in the ledger"
 # Ids per request and transfers per page: some 700 KiB per answer.
 _ASKED_AT_A_TIME: Final = 2_000
 _SAME_INDEX_WITHIN_S: Final = 60.0
@@ -187,7 +188,7 @@ def judge(
     seen = ask_all(nodes, hear)
     missing = sorted({int(name.rpartition(":")[2]) for tally, _ in seen.values() for name in tally.missing})
     lost = [number for number in missing if until_ns is None or (payers.acknowledged_at(number) or 0) <= until_ns]
-    claim = "every acknowledged payment is in the ledger" + ("" if until_ns is None else " up to its recovery point")
+    claim = ALL_THERE + ("" if until_ns is None else " up to its recovery point")
     altered = [f"{node}: {name}" for node, (tally, _) in seen.items() for name in tally.altered]
     unequal = [f"{node}: {name}" for node, (_, accounts) in seen.items() for name in accounts]
     present = sum(1 for _ in payers.acknowledged()) - len(missing)

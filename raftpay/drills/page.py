@@ -8,6 +8,7 @@ from string import Template
 from typing import Final
 
 from raftpay.drills.history import PastDrill
+from raftpay.drills.judge import ALL_THERE
 from raftpay.drills.picture.svg import render
 from raftpay.drills.picture.timeline import Series
 from raftpay.drills.report import Case, Payments, Report
@@ -95,8 +96,9 @@ def outage(report: Report | PastDrill) -> str:
 
 
 def lost_count(report: Report | PastDrill) -> str:
-    """Only a drill that passed shows that nothing was lost."""
-    return f"{report.lost.count:,}" if report.is_good or report.lost.count else "unknown"
+    """Only a drill that passed shows that nothing was lost, or one that was judged and only took too long."""
+    is_judged = isinstance(report, Report) and report.cases and ALL_THERE in (one.claim for one in report.findings)
+    return f"{report.lost.count:,}" if report.is_good or is_judged or report.lost.count else "unknown"
 
 
 def amounts(some: Payments) -> str:

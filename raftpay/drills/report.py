@@ -68,7 +68,7 @@ class Case(Struct, frozen=True, kw_only=True):
     """One sick node. Times are seconds from when it fell sick; None if that did not happen.
 
     kind, role: what ailed it, and whether it led. sickness: in words. lasted: for so long it was sick.
-    detected_s: the doctor had any finding. diagnosed_s: it named this node and the right cause.
+    detected_s: the doctor had any new finding. diagnosed_s: it named this node and the right cause.
     handed_over_s: another node led. healed_s: a payer's p50 was within twice the calm one again; 0 if it stayed so.
     before_ms, during_ms, after_ms: that p50 while calm, until it was healed, and at the end with the node still sick.
     wrong: findings before the sickness, and about other nodes.
