@@ -9,6 +9,7 @@ import shlex
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -25,9 +26,9 @@ from raftpay.payments.forms import AccountForm, Form, MakeId, PaidId, PaymentFor
 from raftpay.payments.identity import Fingerprint, Original
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.kept import Checked, Copy, copy_file
-from raftpay.payments.lines import Batch
+from raftpay.payments.lines import Batch, Line
 from raftpay.payments.options import Noun, PayOptions
-from raftpay.payments.register import Register, Run, moment, recorded_name
+from raftpay.payments.register import ASKED_AT_A_TIME, Register, Run, before_payments, moment, recorded_name
 from raftpay.payments.summary import Summary
 from raftpay.payments.zeros import check_zeros
 
@@ -126,6 +127,17 @@ def refuse_repeated(batches: Iterable[Batch], options: PayOptions) -> None:
                 )
 
 
+def _changed_payments(then: Iterator[Line], now: Iterator[Line]) -> Iterator[Transfer]:
+    """The payments of one reading of a file whose line has another id or content in a second reading."""
+    number, other = 0, None
+    for line, payment in then:
+        while number < line:
+            number, other = next(now, (line, None))
+        if isinstance(payment, Transfer) and isinstance(other, Transfer):  # noqa: SIM102 - too long for one line
+            if (payment.id, content_of(payment)) != (other.id, content_of(other)):
+                yield payment
+
+
 class _Payments:
     """Finds out what a file of payments is, and opens it."""
 
@@ -139,6 +151,8 @@ class _Payments:
         self._fingerprint = Fingerprint()
         # The file that had the same payments first, if this one takes its place.
         self._original: Original | None = None
+        # The ledger has some of its lines, under their own ids, as an earlier release read them.
+        self._was_paid_as_before = False
         self._version = Version(source.name, source.content, source.lines, source.has_ids)
         self._marks = Marks()
         self._history: Sequence[Run] = ()
@@ -220,6 +234,8 @@ class _Payments:
                 return None
             raise
         checked = self._checked[-1]
+        if await self._finds_ids_as_before():
+            return None
         is_whole = self._fingerprint.count > 0 and not checked.malformed
         original = await self._register.original(self._fingerprint) if is_whole else None
         if original and self._takes_place_of(original):
@@ -286,7 +302,7 @@ class _Payments:
             is_old = not await self._register.reads_dialects(choice.run)
         else:
             # Otherwise every line of a corrected version would seem altered.
-            is_old = (
+            is_old = self._was_paid_as_before or (
                 bool(choice.earlier)
                 and not self._version.has_ids
                 and not await self._register.reads_dialects(choice.earlier[-1])
@@ -294,6 +310,20 @@ class _Payments:
             )
         if is_old:
             self._source = before
+
+    async def _finds_ids_as_before(self) -> bool:
+        """An earlier release took ="101" for the id. Read as 101, the line would be paid again."""
+        given, before = self._given, self._given.as_before()
+        if not (before and given.has_ids and given.is_read_differently and self._source is given) or self._original:
+            return False
+        changed = _changed_payments(before.read(form_of(self._options)), given.read(form_of(self._options)))
+        while not self._was_paid_as_before and (some := list(islice(changed, ASKED_AT_A_TIME))):
+            with before_payments():
+                found = await self._client.lookup_transfers([payment.id for payment in some])
+            self._was_paid_as_before = any(
+                paid and content_of(paid) == content_of(payment) for payment, paid in zip(some, found, strict=True)
+            )
+        return self._was_paid_as_before
 
     def _is_read_differently(self) -> bool:
         deque(self._given.read(form_of(self._options)), maxlen=0)

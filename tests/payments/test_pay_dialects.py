@@ -195,6 +195,11 @@ def test_what_is_in_doubt_is_refused_with_its_cause(data, cause):
     assert cause in str(error.value)
 
 
+def test_a_mistyped_first_line_is_not_taken_for_a_header():
+    with pytest.raises(ConfigError, match="'5O' is not an amount"):
+        payments("a;b;5O;EUR\na;c;5;EUR\n", map={name: place for place, name in enumerate(CELLS[:4], 1)})
+
+
 def test_a_workbook_has_the_digits_that_it_shows_and_the_rows_that_it_numbers():
     rows = [[], ["", *CELLS], [], ["", "a", 17, 0.1 + 0.2, "EUR", 2026], ["", "a", "b", 1.234, "KWD"]]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftpay.ledger import TransferQuery
+from raftpay.ledger import CreateTransfers, Transfer, TransferQuery
 from tests.payments.scripted_node import Fate
 from tests.releases.table import RELEASES
 from tests.releases.test_first_files import office  # noqa: F401 - a fixture
@@ -27,3 +27,12 @@ def test_spaces_before_quotes_pay_nobody_twice(release, office, code_of):  # noq
     assert (before, codes) == ([200, 0], [0, 6, 2, 0])
     assert office.has("ann", "bob", "cho") == [200, 200, 100]
     assert {each.reference for each in paid} == {' "Salary"'}
+
+
+def test_ids_that_were_paid_with_their_quotes_keep_them(office):  # noqa: F811 - the fixture
+    office.apply(CreateTransfers([Transfer('="01"', "firm", "ann", 100, currency="EUR")]))
+
+    code = office.pay('id,debit_account,credit_account,amount,currency\n="01",firm,ann,1,EUR\n="02",firm,bob,1,EUR\n')
+
+    assert (code, office.has("ann", "bob")) == (1, [100, 100])
+    assert "id_paid_before" in office.said

@@ -105,7 +105,9 @@ def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
     if given and all(place.isdecimal() for place in given.values()):
         place = given.get("amount") or given.get(MINOR) or given.get("currency") or "0"
         cell = cells[int(place) - 1] if 0 < int(place[:9]) <= len(cells) else ""
-        return numbers if written.split(cell) or written.currencies_of(cell) else []
+        # A mistyped amount must not turn its line into a header.
+        is_amount = any(map(str.isdigit, cell))
+        return numbers if is_amount or written.currencies_of(cell) else []
     if len(cells) > 2 and "@" in cells[0] and written.split(cells[1]) and written.currencies_of(cells[2]):
         return [*headers.PAYPAL, "Social feed privacy", "Holler URL", "Logo URL"]
     return []
