@@ -99,6 +99,11 @@ def _page_of(span: tuple[int, int], size: int, *, newest_first: bool) -> tuple[t
 
 def _row_query(query: TransferQuery, span: tuple[int, int], limit: int) -> tuple[RowQuery, int | None]:
     """The rows that one page looks at, and the row to continue from if there are fewer than their limit."""
+    if query.reference or query.metadata:
+        # By one key alone, so that the work is bounded however few of its rows match the rest.
+        pair = None if query.reference else next(iter((query.metadata or {}).items()))
+        reference = query.reference or None
+        return RowQuery(*span, limit, newest_first=query.newest_first, reference=reference, metadata=pair), None
     (first, last), rest = _page_of(span, ROWS_PER_PAGE_MAX, newest_first=query.newest_first)
     return RowQuery(
         first,
@@ -111,6 +116,14 @@ def _row_query(query: TransferQuery, span: tuple[int, int], limit: int) -> tuple
         time_from=query.time_from,
         time_to=query.time_to,
     ), rest
+
+
+def _has_second_key(query: TransferQuery) -> bool:
+    """Whether it is a search whose index may give rows that do not match."""
+    others = (query.reference is not None) + len(query.metadata or ()) - 1
+    return bool(query.reference or query.metadata) and bool(
+        others or query.code is not None or query.currency is not None
+    )
 
 
 def _has_pairs(text: str, pairs: Mapping[str, str] | None) -> bool:
@@ -187,7 +200,7 @@ class Queries:
         cursor = read_cursor(query.cursor, _TRANSFERS, newest_first=newest_first)
         span = yield from self._all.rows_between(query.time_from, query.time_to)
         span = _resumed(span, cursor, newest_first=newest_first)
-        asked, rest = _row_query(query, span, limit if not prefix else TRANSFERS_PER_PAGE_MAX)
+        asked, rest = _row_query(query, span, TRANSFERS_PER_PAGE_MAX if prefix or _has_second_key(query) else limit)
         rows = yield from self._all.rows(asked)
         found: list[Movement] = []
         looked_at = size = 0
