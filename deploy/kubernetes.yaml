@@ -13,6 +13,7 @@ spec:
   ports:
     - {name: peer, port: 7101}
     - {name: client, port: 7201}
+    - {name: metrics, port: 9701}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -40,6 +41,7 @@ spec:
   template:
     metadata:
       labels: {app: raftpay}
+      annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9701"}
     spec:
       affinity:
         podAntiAffinity:
@@ -66,7 +68,8 @@ spec:
       containers:
         - name: raftpay
           image: raftpay:0.2.0
-          args: [node, run, --name, $(RAFTPAY_NODE)]
+          # The probes need this port, also with a cluster file that has none. In an IPv6 cluster use "[::]:9701".
+          args: [node, run, --name, $(RAFTPAY_NODE), --metrics, "0.0.0.0:9701"]
           env:
             - name: RAFTPAY_NODE
               valueFrom:
@@ -78,22 +81,23 @@ spec:
           ports:
             - {name: peer, containerPort: 7101}
             - {name: client, containerPort: 7201}
+            - {name: metrics, containerPort: 9701}
           # It listens once its ledger is rebuilt from snapshot and journal.
           startupProbe:
-            tcpSocket: {port: client}
+            httpGet: {path: /alive, port: metrics}
             periodSeconds: 2
+            timeoutSeconds: 2
             failureThreshold: 300
-          # Also fails while the leader takes no payments.
+          # It votes and has caught up, and the leader takes payments. No pod is ready before the bootstrap.
           readinessProbe:
-            exec:
-              command: [sh, -c, exec raftpay node ready --address 127.0.0.1:7201 --name "$RAFTPAY_NODE" --deadline 2]
-            periodSeconds: 10
-            timeoutSeconds: 10
-          # Not tcpSocket: the kernel accepts connections for a process that hangs. It needs neither DNS nor a valid Secret.
+            httpGet: {path: /ready, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          # Fails only if the event loop hangs: never for a lost leader, a slow node, DNS or a bad Secret, which a
+          # restart would not cure, and which would restart all pods at once.
           livenessProbe:
-            exec:
-              command: [sh, -c, exec raftpay node live --address 127.0.0.1:7201 --name "$RAFTPAY_NODE" --deadline 10]
-            periodSeconds: 30
+            httpGet: {path: /alive, port: metrics}
+            periodSeconds: 20
             timeoutSeconds: 15
           resources:
             requests: {cpu: "1", memory: 1Gi}

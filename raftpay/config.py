@@ -75,6 +75,7 @@ class NodeConfig:
     joins: the node is added to a running cluster and takes no part in founding one.
     peer_listen, client_listen: where the node itself listens, if not at peer and client; otherwise "".
     zone: where it stands, such as a data centre; "" if that does not matter.
+    metrics: where it listens for HTTP requests for its metrics and health; "" for nowhere.
     """
 
     name: str
@@ -85,6 +86,7 @@ class NodeConfig:
     peer_listen: str = ""
     client_listen: str = ""
     zone: str = ""
+    metrics: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -311,10 +313,10 @@ def parse(text: str, path: Path) -> ClusterConfig:
     return config
 
 
-def render_local(*, cluster_id: str, ports: Sequence[tuple[int, int]]) -> str:
+def render_local(*, cluster_id: str, ports: Sequence[tuple[int, int]], metrics_ports: Sequence[int] = ()) -> str:
     """The text of a new cluster file for nodes n1, n2 … on this machine, with all other keys at their defaults.
 
-    ports: for each node its peer port and its client port.
+    ports: for each node its peer port and its client port. metrics_ports: one for each node, or none.
     Raises ConfigError if the result would be invalid.
     """
     lines = [
@@ -328,6 +330,7 @@ def render_local(*, cluster_id: str, ports: Sequence[tuple[int, int]]) -> str:
             f"[nodes.n{number}]",
             f'peer = "127.0.0.1:{peer}"',
             f'client = "127.0.0.1:{client}"',
+            *(f'metrics = "127.0.0.1:{port}"' for port in metrics_ports[number - 1 : number]),
             f'data = "n{number}"',
         ]
     text = "\n".join(lines) + "\n"
@@ -434,7 +437,9 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool) -> d
         if not _NAME.fullmatch(name):
             raise reader.error("nodes", name, f"is not a valid node name, expected {_NAME_FORM}")
         table = reader.table(name, tables, where="nodes")
-        reader.check_keys(where, table, ("peer", "client", "peer_listen", "client_listen", "data", "joins", "zone"))
+        reader.check_keys(
+            where, table, ("peer", "client", "peer_listen", "client_listen", "data", "joins", "zone", "metrics")
+        )
         data = reader.text(where, "data", table, form=re.compile(r"[^\0]+"), expected="a folder")
         node = NodeConfig(
             name=name,
@@ -443,6 +448,8 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool) -> d
             data=(reader.path.parent / data).resolve(),
             joins=_flag(reader, where, "joins", table),
             zone=_zone(reader, where, "zone", table),
+            # It carries no certificates and no payments, so any host will do.
+            metrics=_address(reader, where, "metrics", table, has_tls=True) if "metrics" in table else "",
             **{
                 key: _address(reader, where, key, table, has_tls=has_tls)
                 for key in ("peer_listen", "client_listen")
@@ -474,7 +481,7 @@ _ADDRESS_FORM: Final = '"host:port" such as "127.0.0.1:7101"'
 
 def _address(reader: _Reader, where: str, key: str, table: Mapping[str, object], *, has_tls: bool) -> str:
     address = reader.text(where, key, table, form=re.compile(r".+"), expected=_ADDRESS_FORM)
-    complaint = address_complaint(address, has_tls=has_tls, is_dialled=not key.endswith("_listen"))
+    complaint = address_complaint(address, has_tls=has_tls, is_dialled=key in ("peer", "client"))
     if complaint:
         raise reader.error(where, key, complaint)
     return address

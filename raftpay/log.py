@@ -1,5 +1,5 @@
-"""Logging of a node: one line per event on stderr, `time level package message key=value …`, on top of the standard
-logging.
+"""Logging of a node: one line per event on stderr, `time level package message key=value …` or a JSON object, on top
+of the standard logging.
 
 Modules log with `logging.getLogger("raftpay.<package>")`; `log_line` adds fields by keyword. Only `node.run` sets this
 up, so that a program that uses raftpay as a library keeps its own logging.
@@ -9,12 +9,15 @@ import json
 import logging
 import os
 import queue
+import re
 import select
 import threading
 import time
 from typing import Final
 
 _FIELDS: Final = "raftpay_fields"
+# A placeholder of a message, with its key if it is written as key=%s.
+_PLACEHOLDER: Final = re.compile(r"(?:(\w+)=)?%[-+.\d]*[a-z]")
 # Lines that may wait for a slow reader; further ones are dropped and counted.
 LINES_WAITING_MAX: Final = 10_000
 # How long a process that ends waits for its last lines to be written.
@@ -31,14 +34,35 @@ class LineFormatter(logging.Formatter):
     """Always one line: `2026-01-02T03:04:05.678Z INFO node listening client=127.0.0.1:7201`."""
 
     def format(self, record: logging.LogRecord) -> str:
-        seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         room = record.name.removeprefix("raftpay.")
-        line = f"{seconds}.{int(record.msecs):03d}Z {record.levelname} {room} {record.getMessage()}"
+        line = f"{_time_of(record)} {record.levelname} {room} {record.getMessage()}"
         fields: dict[str, object] = getattr(record, _FIELDS, {})
         line += "".join(f" {key}={_shown(value)}" for key, value in fields.items())
         if record.exc_info:
             line += f" traceback={json.dumps(self.formatException(record.exc_info))}"
         return line.replace("\n", "\\n")
+
+
+class JsonFormatter(logging.Formatter):
+    """One object a line: time, level, logger, message, and the fields, also those written into the message."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        line: dict[str, object] = {
+            "time": _time_of(record),
+            "level": record.levelname,
+            "logger": record.name,
+            "message": record.getMessage(),
+        }
+        keys = _PLACEHOLDER.findall(str(record.msg).replace("%%", ""))
+        fields = dict(zip(keys, record.args or (), strict=False)) | getattr(record, _FIELDS, {})
+        line |= {key: value for key, value in fields.items() if key and key not in line}
+        if record.exc_info:
+            line["traceback"] = self.formatException(record.exc_info)
+        return json.dumps(line, default=str)
+
+
+def _time_of(record: logging.LogRecord) -> str:
+    return f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(record.created))}.{int(record.msecs):03d}Z"
 
 
 def _shown(value: object) -> str:
@@ -110,9 +134,9 @@ class BackgroundHandler(logging.Handler):
         return True
 
 
-def log_through(handler: logging.Handler, level: int = logging.INFO) -> None:
+def log_through(handler: logging.Handler, level: int = logging.INFO, *, is_json: bool = False) -> None:
     """Send raftpay's log lines to the handler, and nowhere else."""
-    handler.setFormatter(LineFormatter())
+    handler.setFormatter(JsonFormatter() if is_json else LineFormatter())
     root = logging.getLogger("raftpay")
     root.addHandler(handler)
     root.setLevel(level)

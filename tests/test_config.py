@@ -199,7 +199,7 @@ BAD_FILES = {
     "unknown_key_of_a_node": (
         replaced('data = "n1"', 'data = "n1"\npear = "x"'),
         "[nodes.n1] pear: unknown key, did you mean 'peer'; "
-        "known are peer, client, peer_listen, client_listen, data, joins, zone",
+        "known are peer, client, peer_listen, client_listen, data, joins, zone, metrics",
     ),
     "unknown_key_of_the_cluster": (
         replaced("[cluster]", '[cluster]\nname = "x"'),

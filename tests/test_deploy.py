@@ -27,7 +27,9 @@ def test_a_cluster_on_three_hosts_pays_while_its_cas_are_replaced_one_is_cut_off
 @pytest.mark.parametrize("path", ["deploy/raftpay@.service", "deploy/kubernetes.yaml"])
 def test_the_commands_in_a_file_exist_with_their_options(path: str) -> None:
     """`make check-deploy` checks the rest of the files in deploy/."""
-    called = re.findall(r"(?:^|/|exec |-- )raftpay ([a-z][^]\n]*)", (ROOT / path).read_text(), re.MULTILINE)
+    text = (ROOT / path).read_text()
+    called = re.findall(r"(?:^|/|exec |-- )raftpay ([a-z][^]\n]*)", text, re.MULTILINE)
+    called += [words.replace(",", "") for words in re.findall(r"args: \[(.*)\]", text)]
 
     for words in map(shlex.split, called):
         command: click.Command = root

@@ -64,9 +64,10 @@ def inline_code(page: Path) -> list[str]:
 
 
 def anchors(page: Path) -> set[str]:
-    """As GitHub makes them of the headings."""
+    """As GitHub makes them of the headings, and those that are written out."""
+    written = set(re.findall(r'<a id="([\w-]+)">', prose(page)))
     headings = re.findall(r"^#+ (.*)$", prose(page), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings} | written
 
 
 def resolves(link: str, folder: Path, here: Path) -> bool:

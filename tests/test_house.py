@@ -61,6 +61,7 @@ BLIND_ROOMS = {"raft", "storage", "wire"}
 # One room, one outside library.
 OWNED_LIBRARIES = {
     "pysyncobj": {"raft"},
+    "prometheus_client": {"node"},
     "click": {"raftpay_cli"},
     "pytest": {"pytest_plugin"},
     "rich": {"raftpay_cli"},

@@ -6,7 +6,7 @@ from pathlib import Path
 import click
 from rich.text import Text
 
-from raftpay.ops.new_cluster import CLIENT_PORT, PEER_PORT, make_cluster
+from raftpay.ops.new_cluster import CLIENT_PORT, METRICS_PORT, PEER_PORT, make_cluster
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say
@@ -21,9 +21,23 @@ from raftpay_cli.settings import Settings
 @click.option("--folder", type=click.Path(path_type=Path, file_okay=False), help="A new folder.  [default: ./ID]")
 @click.option("--peer-port", type=click.IntRange(1, 65_000), default=PEER_PORT, show_default=True)
 @click.option("--client-port", type=click.IntRange(1, 65_000), default=CLIENT_PORT, show_default=True)
+@click.option(
+    "--metrics-port",
+    type=click.IntRange(0, 65_000),
+    default=METRICS_PORT,
+    show_default=True,
+    help="For /metrics and health checks, without TLS; 0 for none.",
+)
 @pass_settings
 def init(
-    settings: Settings, cluster_id: str, nodes: tuple[str, ...], folder: Path | None, peer_port: int, client_port: int
+    settings: Settings,
+    *,
+    cluster_id: str,
+    nodes: tuple[str, ...],
+    folder: Path | None,
+    peer_port: int,
+    client_port: int,
+    metrics_port: int,
 ) -> int:
     """Create the files of a new cluster on three or five hosts: cluster.toml, certificates, a folder for each host.
 
@@ -40,7 +54,9 @@ def init(
             raise click.UsageError(f"--node {node}: expected NAME=HOST, such as n1=host1, each name once")
         hosts[name] = host
     directory = Path(cluster_id) if folder is None else folder
-    made = make_cluster(directory, cluster_id, hosts, peer_port=peer_port, client_port=client_port)
+    made = make_cluster(
+        directory, cluster_id, hosts, peer_port=peer_port, client_port=client_port, metrics_port=metrics_port
+    )
     settings.settle(f"made {directory}.")
     emit(
         {"folder": str(directory), "hosts": {name: str(path) for name, path in made.items()}},

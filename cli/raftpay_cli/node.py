@@ -24,10 +24,20 @@ def node() -> None:
 
 @node.command()
 @click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml this is, such as n1.")
+@click.option("--metrics", metavar="HOST:PORT", help="Serve metrics and health checks here, whatever the file says.")
+@click.option(
+    "--log-format",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    envvar="RAFTPAY_LOG_FORMAT",
+    help="json: one object a line.  [default: $RAFTPAY_LOG_FORMAT, or text]",
+)
 # Only for `raftpay up`: the process that must not be outlived, and the end of a pipe to confirm that.
 @click.option("--die-with-parent", type=int, nargs=2, hidden=True)
 @pass_settings
-def run(settings: Settings, name: str, die_with_parent: tuple[int, int] | None) -> int:
+def run(
+    settings: Settings, name: str, *, metrics: str | None, log_format: str, die_with_parent: tuple[int, int] | None
+) -> int:
     """Run a node until SIGTERM or Ctrl-C, logging to stderr.
 
     It then hands over leadership and stops cleanly; a second signal ends it at once, which loses nothing. SIGHUP
@@ -47,7 +57,7 @@ def run(settings: Settings, name: str, die_with_parent: tuple[int, int] | None) 
         from raftpay.local.slowing import take_orders  # noqa: PLC0415
 
         on_start = take_orders
-    run_node_process(settings.cluster(), name, on_start=on_start)
+    run_node_process(settings.cluster(), name, on_start=on_start, metrics=metrics or "", logs_json=log_format == "json")
     return ExitCode.OK
 
 

@@ -104,6 +104,7 @@ def _show_ready(settings: Settings, cluster: LocalCluster, leader: str, pids: Ma
             "role": "leader" if node.name == leader else "follower",
             "client": node.client,
             "peer": node.peer,
+            "metrics": f"http://{node.metrics}/metrics" if node.metrics else None,
             "pid": pids[node.name],
             "log": str(cluster.log_path(node.name)),
         }
@@ -126,6 +127,9 @@ def _show_ready(settings: Settings, cluster: LocalCluster, leader: str, pids: Ma
             log = os.path.relpath(node["log"])
             shown.add_row(node["name"], word(node["role"]), node["client"], node["peer"], str(node["pid"]), log)
         yield shown
+        for node in nodes:
+            if node["metrics"]:
+                yield Text(f"metrics of {node['name']}: {node['metrics']}")
 
     emit(value, is_json=settings.is_json, table=tables)
     sys.stdout.flush()

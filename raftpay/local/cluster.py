@@ -30,7 +30,7 @@ import msgspec
 from raftpay.client import NodeStatus
 from raftpay.config import ClusterConfig, load, render_local
 from raftpay.errors import ConfigError, LocalClusterError
-from raftpay.local.ports import LOOPBACK, fixed_ports, free_pairs
+from raftpay.local.ports import LOOPBACK, fixed_ports, free_pairs, free_ports
 from raftpay.local.sickness import HEALTHY, Sickness, symptoms_of
 from raftpay.operations import Founded
 from raftpay.ops.found import try_found
@@ -411,7 +411,9 @@ class LocalCluster:
         if not self.config_path.exists():
             nodes = self._wanted_nodes or 3
             ports = free_pairs(nodes) if self._wanted_base_port is None else fixed_ports(self._wanted_base_port, nodes)
-            text = render_local(cluster_id=f"local-{secrets.token_hex(4)}", ports=ports)
+            # Not derived from the base port, where they might take the ports of the next cluster.
+            metrics_ports = [port for port in free_ports(3 * nodes) if all(port not in pair for pair in ports)]
+            text = render_local(cluster_id=f"local-{secrets.token_hex(4)}", ports=ports, metrics_ports=metrics_ports)
             text += f"\n{self._settings}\n" if self._settings else ""
             draft = self.config_path.with_suffix(".new")
             with open(draft, "w", opener=create_owned) as file:

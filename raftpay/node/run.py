@@ -17,7 +17,7 @@ import signal
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftpay.config import ClusterConfig
+from raftpay.config import ClusterConfig, address_complaint
 from raftpay.errors import ConfigError, EngineStoppedError, RaftpayError, StorageError
 from raftpay.log import BackgroundHandler, log_line, log_through
 from raftpay.node.node import Node
@@ -49,8 +49,12 @@ _M_ARENA_MAX: Final = -8
 OnStart = Callable[[Node], None] | None
 
 
-async def run_node(config: ClusterConfig, name: str, *, on_start: OnStart = None) -> None:
+async def run_node(
+    config: ClusterConfig, name: str, *, on_start: OnStart = None, metrics: str = "", logs_json: bool = False
+) -> None:
     """Run a node until it is told to stop. Returns after a graceful stop.
+
+    metrics: replaces that address of the cluster file.
 
     Raises ConfigError (configuration, ports, python -O), StorageError (the data directory or the disk) and
     EngineStoppedError (the node must not go on); by then everything is closed.
@@ -60,9 +64,13 @@ async def run_node(config: ClusterConfig, name: str, *, on_start: OnStart = None
             "this Python runs without asserts (-O or PYTHONOPTIMIZE), which the ledger needs as checks. "
             "Start it without the option"
         )
-    config.node(name)
+    own = config.node(name)
+    if metrics:
+        if complaint := address_complaint(metrics, has_tls=True, is_dialled=False):
+            raise ConfigError(f"--metrics: {complaint}")
+        config = dataclasses.replace(config, nodes={**config.nodes, name: dataclasses.replace(own, metrics=metrics)})
     handler = BackgroundHandler(_STDERR)
-    log_through(handler)
+    log_through(handler, is_json=logs_json)
     # What asyncio and other libraries log would otherwise be written to stderr by the event loop.
     logging.getLogger().addHandler(handler)
     try:
@@ -74,12 +82,14 @@ async def run_node(config: ClusterConfig, name: str, *, on_start: OnStart = None
         handler.close()
 
 
-def run_node_process(config: ClusterConfig, name: str, *, on_start: OnStart = None) -> None:
+def run_node_process(
+    config: ClusterConfig, name: str, *, on_start: OnStart = None, metrics: str = "", logs_json: bool = False
+) -> None:
     """Run a node as this process's only work, on uvloop if installed. Raises the same as `run_node`."""
     logging.captureWarnings(True)
     try:
         with asyncio.Runner(loop_factory=_loop_factory()) as runner:
-            runner.run(run_node(config, name, on_start=on_start))
+            runner.run(run_node(config, name, on_start=on_start, metrics=metrics, logs_json=logs_json))
     finally:
         # Closing the loop has restored their default action.
         for number in _HARMLESS_SIGNALS:
@@ -117,13 +127,17 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     keep_memory()
     config = _within_file_limit(config)
     check_files_are_back(config.node(name).data)
+    if metrics := config.node(name).metrics:
+        # Only where it is configured, and before the node takes part: the import would hold up its loop.
+        from raftpay.node.health_port import HealthPort  # noqa: PLC0415
     node = await Node.start(config, name)
     if on_start is not None:
         on_start(node)
     loop.add_signal_handler(signal.SIGHUP, _reload, node)
     if hung_up.is_set():
         _reload(node)
-    error = await _serve(node, stop, broken)
+    with contextlib.closing(HealthPort(node, metrics)) if metrics else contextlib.nullcontext():
+        error = await _serve(node, stop, broken)
     if error is None:
         return
     log_line(logger, logging.CRITICAL, "the node stops after a fatal error", node=name, error=str(error))

@@ -18,6 +18,7 @@ from raftpay.wire.tls import CLIENTS_CA, NODES_CA
 
 PEER_PORT: Final = 7101
 CLIENT_PORT: Final = 7201
+METRICS_PORT: Final = 9701
 
 
 def make_cluster(
@@ -27,13 +28,14 @@ def make_cluster(
     *,
     peer_port: int = PEER_PORT,
     client_port: int = CLIENT_PORT,
+    metrics_port: int = 0,
 ) -> dict[str, Path]:
     """Make a new cluster's files in a new folder; returns what is to be copied to the host of each node.
 
     hosts: by node, the name or address under which clients and the other nodes reach it. Several nodes on one host get
-    the next ports. Raises ConfigError where they make no cluster, or the folder exists.
+    the next ports. metrics_port: 0 for none. Raises ConfigError where they make no cluster, or the folder exists.
     """
-    text = _render(cluster_id, hosts, peer_port, client_port)
+    text = _render(cluster_id, hosts, peer_port, client_port, metrics_port)
     config = parse(text, folder / "cluster.toml")
     try:
         folder.mkdir(parents=True)
@@ -67,7 +69,7 @@ def _make_host(config: ClusterConfig, certificates: Path, name: str) -> Path:
     return host
 
 
-def _render(cluster_id: str, hosts: Mapping[str, str], peer_port: int, client_port: int) -> str:
+def _render(cluster_id: str, hosts: Mapping[str, str], peer_port: int, client_port: int, metrics_port: int) -> str:
     lines = [
         "# Made by `raftpay init`, the same on every host. cluster.example.toml explains all other keys.",
         "[cluster]",
@@ -83,10 +85,12 @@ def _render(cluster_id: str, hosts: Mapping[str, str], peer_port: int, client_po
         shown = f"[{host}]" if _is_ipv6(host) else host
         lines += ["", f"[nodes.{name}]", f"peer = {json.dumps(f'{shown}:{peer}')}"]
         lines += [f"client = {json.dumps(f'{shown}:{client}')}"]
+        # To itself a host may know its name as a loopback address.
+        every = "[::]" if _is_ipv6(host) else "0.0.0.0"  # noqa: S104  the ledger is only for those with a certificate
         if not is_loopback(host):
-            # To itself a host may know its name as a loopback address.
-            every = "[::]" if _is_ipv6(host) else "0.0.0.0"  # noqa: S104  only those with a certificate get in
             lines += [f'peer_listen = "{every}:{peer}"', f'client_listen = "{every}:{client}"']
+        if metrics_port:
+            lines += [f'metrics = "{shown if is_loopback(host) else every}:{metrics_port + offset}"']
         lines += [f'data = "data-{name}"']
     return "\n".join(lines) + "\n"
 

@@ -102,6 +102,8 @@ class Engine:
         self.foundation = Foundation(
             options, log, self.membership, send=send, on_members=self._check_members, on_renewed=on_renewed
         )
+        # From the latest heartbeat; None before the first. This node's own commit index stops where its log does.
+        self.leader_commit_index: int | None = None
         # When a leader next speaks to its followers.
         self._heartbeat_due_s = 0.0
         if snapshots is not None and snapshots.index > 0:
@@ -382,6 +384,7 @@ class Engine:
     def _on_heartbeat(self, peer: str, message: Heartbeat) -> None:
         """It may have overtaken entries, so it says nothing about the log. An old leader gets a reply, too (S16)."""
         if self.elections.is_led_by(peer, message.term):
+            self.leader_commit_index = message.commit_index
             self.pace.follow(message.round_trip_us)
             self.notes.from_leader(message.note)
             self.membership.promises.note(peer, index=message.held_index)

@@ -186,7 +186,7 @@ class Vitals(Struct, frozen=True, array_like=True):
     late_s: the mean delay of its timer. stalled: the share of the time for which its loop was late although the process
     used no processor. busy: the share of a processor that it used. fsync_s: the recent median, 0 if
     unknown. links: to the peers that answer. aside_s: how long ago it last stepped aside as a sick leader.
-    is_resting: it should not lead again yet (fitness.py).
+    is_resting: it should not lead again yet (fitness.py). is_refusing: it leads, and takes no payments.
     """
 
     late_s: Measure = 0.0
@@ -197,6 +197,7 @@ class Vitals(Struct, frozen=True, array_like=True):
     links: dict[str, Link] = {}
     aside_s: Measure | None = None
     is_resting: bool = False
+    is_refusing: bool = False
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=20):

@@ -213,6 +213,11 @@ class RaftNode:
         return self._engine.stock.commit_index
 
     @property
+    def leader_commit_index(self) -> int | None:
+        """The commit index of the leader last heard, however far behind this node is; None if none was heard."""
+        return self._engine.leader_commit_index
+
+    @property
     def applied_index(self) -> int:
         return self._engine.stock.applied_index
 

@@ -49,6 +49,7 @@ class Monitor:
     own: the figures of the last second. on_second: called when they and all timings are renewed.
     commits: from the arrival of a command's oldest request to its result. loop_delays: of each tick.
     round_trips: by peer, of pings and heartbeats, including the time in both processes.
+    refusal: why this node takes no payments although it leads; set by whoever knows.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class Monitor:
         self._tick_s, self._cpu_s, self._sent_bytes = tick_s, cpu_s, sent_bytes
         self._pinged, self._send, self._asides = pinged, send, asides
         self.own = Vitals()
+        self.refusal: Callable[[], str] = lambda: ""
         self.on_second: list[Callable[[], None]] = []
         self.fsyncs, self.commits, self.loop_delays = Timings(), Timings(), Timings()
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)
@@ -142,6 +144,7 @@ class Monitor:
             links={peer: link for peer in self._answers if (link := self._link(peer)) is not None},
             aside_s=aside_s,
             is_resting=is_resting,
+            is_refusing=bool(self.refusal()),
         )
         self._begin_second()
         for callback in self.on_second:

@@ -116,6 +116,7 @@ class GroupCommit:
         self._rest_timer: asyncio.TimerHandle | None = None
         self._rest_events = 0
         raft.on_role_change.append(self._role_changed)
+        raft.vitals.refusal = lambda: self.refusal
         replica.sealing.on_behind = self._rest
 
     @property

@@ -142,6 +142,11 @@ def connect(address: str, *, timeout_s: float, tls: Call | None = None) -> socke
         raise
 
 
+def family_of(host: str) -> socket.AddressFamily:
+    """For a listener off the event loop. A name counts as IPv4."""
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
 def try_hold(host: str, port: int) -> socket.socket | None:
     """Reserve a port on this machine by listening until closed; None if the port is taken.
 

@@ -66,10 +66,12 @@ def test_commands_find_the_members_in_force_through_an_old_file(tmp_path: Path) 
             members = await answer(path, "member", "list")
             checked = await answer(path, "check", "--deep")
             paid = await answer(path, "transfer", "alice", "bob", "1.00")
+            leaders = [(await answer(path, "member", "lead", name))["leader"] for name in ("n3", "n4")]
             await cluster.close_node(cluster.nodes["n2"])
             aside = await asyncio.to_thread(put_aside, cluster.config, "n2", leader_within_s=20)
 
             assert seen["leader"] == "n4"
+            assert leaders == ["n3", "n4"]
             assert {node["name"]: node["is_member"] for node in seen["nodes"]} == {
                 "n1": False,
                 "n2": True,

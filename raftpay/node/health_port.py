@@ -1,0 +1,169 @@
+"""A node's HTTP port: /metrics, /alive and /ready.
+
+Threads answer from what the event loop publishes each second, and never call or wait for the loop. So a caller cannot
+hold up consensus, and a loop that hangs shows as such. Anybody may call, so connections and their rate are limited.
+"""
+
+import asyncio
+import logging
+import socket
+import socketserver
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from typing import Final, cast
+
+import raftpay
+from raftpay.addresses import split_address
+from raftpay.log import log_line
+from raftpay.node.metrics import Metrics
+from raftpay.node.node import Node
+from raftpay.wire.sockets import family_of
+
+logger = logging.getLogger("raftpay.node")
+
+LOOK_EVERY_S: Final = 1.0
+# A node whose loop has not turned for so long is not ready, or not alive.
+UNREADY_AFTER_S: Final = 5.0
+DEAD_AFTER_S: Final = 30.0
+# A further connection replaces the oldest, so that idle ones cannot lock out a probe.
+CONNECTIONS_MAX: Final = 8
+CONNECTION_TIMEOUT_S: Final = 5.0
+# After each connection: the threads share the interpreter with the event loop.
+PAUSE_S: Final = 0.02
+# The text format of Prometheus, which is plain text for people too.
+_CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+
+Answer = Callable[[str], tuple[HTTPStatus, bytes]]
+
+
+class HealthPort:
+    """Create it on the loop of a started node. If the port cannot be had, that is logged and the node goes on."""
+
+    def __init__(self, node: Node, address: str) -> None:
+        assert node.sampler is not None
+        self._node, self._loop = node, asyncio.get_running_loop()
+        self._metrics = Metrics(
+            {"cluster_id": node.config.cluster_id, "name": node.name, "version": raftpay.__version__}
+        )
+        node.sampler.on_sample.append(lambda sample: self._metrics.add(sample, node.raft.vitals))
+        # What the leader had committed at the last look.
+        self._due_index: int | None = None
+        self._look()
+        self._is_closed = False
+        threading.Thread(target=self._serve, args=(address,), name="raftpay metrics", daemon=True).start()
+
+    def close(self) -> None:
+        """The port closes a moment later."""
+        self._timer.cancel()
+        self._is_closed = True
+
+    # ---- on the loop ------------------------------------------------------------------------------------------------
+
+    def _look(self) -> None:
+        self._timer = self._loop.call_later(LOOK_EVERY_S, self._look)
+        refusal = self._node.service.group_commit.refusal
+        unready = self._unreadiness(refusal)
+        self._due_index = self._node.raft.leader_commit_index
+        self._looked = time.monotonic(), unready
+        self._metrics.flags = {
+            "is_ready": ("Whether /ready succeeds", not unready),
+            "is_refusing": ("Whether this node leads an open ledger and takes no payments", bool(refusal)),
+        }
+
+    def _unreadiness(self, refusal: str) -> str:
+        """Like `raftpay node ready`, from what this node knows. Its words are public, so they name no paths."""
+        raft = self._node.raft
+        if not raft.members:
+            return "it belongs to no cluster yet"
+        if not raft.is_voter:
+            return "it does not vote yet"
+        if raft.leader is None:
+            return "it knows no leader"
+        leader = raft.vitals.peers.get(raft.leader)
+        if refusal or raft.notes.books.doubt or (leader is not None and leader.is_refusing):
+            return "the leader takes no payments"
+        if raft.role == "leader":
+            return "" if raft.is_ready else "it is taking over, or handing over"
+        # Under load a follower is always a little behind.
+        if self._due_index is None or raft.applied_index < self._due_index:
+            return "it is catching up"
+        return ""
+
+    # ---- in threads -------------------------------------------------------------------------------------------------
+
+    def _serve(self, address: str) -> None:
+        try:
+            server = _Server(address, self._answer)
+        except (OSError, UnicodeError) as error:
+            message = "no metrics or health checks until a restart: free the port, or change `metrics` of this node"
+            log_line(logger, logging.ERROR, message, address=address, error=str(error))
+            return
+        log_line(logger, logging.INFO, "metrics and health checks are served", url=f"http://{address}/metrics")
+        with server:
+            while not self._is_closed:
+                server.handle_request()
+                self._metrics.add_up()
+                time.sleep(PAUSE_S)
+
+    def _answer(self, path: str) -> tuple[HTTPStatus, bytes]:
+        if path == "/metrics":
+            return HTTPStatus.OK, self._metrics.render()
+        if path not in ("/alive", "/ready"):
+            return HTTPStatus.NOT_FOUND, b"not found; there are /metrics, /alive and /ready\n"
+        looked_s, unready = self._looked
+        limit_s, problem = (UNREADY_AFTER_S, unready) if path == "/ready" else (DEAD_AFTER_S, "")
+        if (silent_s := time.monotonic() - looked_s) > limit_s:
+            problem = f"its event loop has hung for {silent_s:.0f} s"
+        if problem:
+            return HTTPStatus.SERVICE_UNAVAILABLE, f"not {path[1:]}: {problem}. Run `raftpay status`\n".encode()
+        return HTTPStatus.OK, f"{path[1:]}\n".encode()
+
+
+class _Server(socketserver.ThreadingTCPServer):
+    allow_reuse_address = daemon_threads = True
+    request_queue_size = 64
+    timeout = LOOK_EVERY_S
+
+    def __init__(self, address: str, answer: Answer) -> None:
+        host, port = split_address(address)
+        self.address_family = family_of(host)
+        self.answer = answer
+        self._open: list[socket.socket] = []
+        super().__init__((host, port), _Handler)
+
+    def get_request(self) -> tuple[socket.socket, object]:
+        connection, caller = super().get_request()
+        self._open = [*(other for other in self._open if other.fileno() >= 0), connection]
+        if len(self._open) > CONNECTIONS_MAX:
+            with suppress(OSError):
+                self._open.pop(0).shutdown(socket.SHUT_RDWR)
+        return connection, caller
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        """The default writes to stderr, which may block. A caller that hangs up is no error."""
+        if not isinstance(sys.exception(), OSError):
+            logger.exception("a request to the metrics port failed")
+
+
+class _Handler(BaseHTTPRequestHandler):
+    timeout = CONNECTION_TIMEOUT_S
+    server_version, sys_version = "raftpay", ""
+
+    def do_GET(self) -> None:
+        status, body = cast(_Server, self.server).answer(self.path.partition("?")[0])
+        self.send_response(status)
+        self.send_header("Content-Type", _CONTENT_TYPE)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(body)
+
+    do_HEAD = do_GET
+
+    def log_message(self, *_: object) -> None:
+        """Requests are not logged."""
