@@ -16,8 +16,9 @@ Row = tuple[Signals, Cause | None]
 
 # A false alarm costs so many missed seconds.
 FALSE_ALARM_COST: Final = 5
-DEPTH_MAX: Final = 5
-LEAF_ROWS_MIN: Final = 20
+DEPTH_MAX: Final = 4
+# About five faults: a smaller leaf has learned one run by heart.
+LEAF_ROWS_MIN: Final = 60
 # Asked in this order. A starved node has slow fsyncs and round trips too.
 _THRESHOLDS: Final = {
     "stalled": Cause.STARVED_CPU,

@@ -74,9 +74,11 @@ def doctor(
     return ExitCode.REFUSED if diagnosis.findings else ExitCode.OK
 
 
-def _examine(settings: Settings, known: Sequence[Observed]) -> tuple[list[Observed], Diagnosis]:
+def _examine(
+    settings: Settings, known: Sequence[Observed], lasting: Sequence[Finding] = ()
+) -> tuple[list[Observed], Diagnosis]:
     nodes = observe(settings.view(timeout_s=ANSWER_TIMEOUT_S), settings.certificate(), known)
-    return nodes, judge(nodes, time.time())
+    return nodes, judge(nodes, time.time(), lasting=lasting)
 
 
 def _settled(settings: Settings) -> tuple[list[Observed], Diagnosis]:
@@ -107,12 +109,12 @@ def _watch(settings: Settings, *, is_explained: bool) -> int:
     screen = console()
     is_redrawn = screen.is_terminal and not settings.is_json
     nodes: list[Observed] = []
+    findings: list[Finding] = []
     shown: object = None
-    code = ExitCode.OK
     with suppress(KeyboardInterrupt), screen.screen() if is_redrawn else nullcontext():
         while problem_with(sys.stdout) is None:
-            nodes, diagnosis = _examine(settings, nodes)
-            code = ExitCode.REFUSED if diagnosis.findings else ExitCode.OK
+            nodes, diagnosis = _examine(settings, nodes, findings)
+            findings = diagnosis.findings
             state = diagnosis.summary, [one.title for one in diagnosis.findings]
             if settings.is_json and state != shown:
                 sys.stdout.write(json_text(msgspec.to_builtins(diagnosis)) + "\n")
@@ -123,7 +125,7 @@ def _watch(settings: Settings, *, is_explained: bool) -> int:
             sys.stdout.flush()
             shown = state
             time.sleep(INTERVAL_S)
-    return code
+    return ExitCode.REFUSED if findings else ExitCode.OK
 
 
 def _write_bundle(name: str, nodes: Sequence[Observed], diagnosis: Diagnosis) -> Path:

@@ -34,6 +34,8 @@ def absences(moment: Moment) -> Iterator[Finding]:
     for node in down:
         heard_s = _heard_s(moment, node)
         if heard_s > moment.time_s - 3 and _is_heard_now(moment, node):
+            # So does a node that is stopping, for a moment.
+            yield _untold(node, f"It answers its peers, but not at {node.address}", node.silent_since_s)
             continue
         effect = "Payments go on. One more failure stops them." if spare == 0 else "Payments go on."
         yield Finding(
@@ -48,6 +50,18 @@ def absences(moment: Moment) -> Iterator[Finding]:
             "lost, replace it: `raftpay member --help`.",
             explanation=[f"silent for more than {PATIENCE_S:g} s, or with no node left that could tell for how long"],
         )
+
+
+def _untold(node: Observed, evidence: str, since_s: float | None) -> Finding:
+    return Finding(
+        node=node.name,
+        cause=Cause.UNKNOWN,
+        title=f"{node.name} does not tell its state",
+        since_s=since_s,
+        evidence=f"{evidence}.",
+        effect="Unknown: it may well serve others.",
+        advice="Check the address, the way there, and your certificate or token.",
+    )
 
 
 def _knows_leader(moment: Moment) -> bool:
@@ -108,15 +122,8 @@ def unheard(moment: Moment) -> Iterator[Finding]:
     """Nodes that run, but do not talk to us or to a peer."""
     leader = moment.leader
     for node in moment.nodes:
-        if moment.is_present and node.status is None and (node.refusal or _is_heard_now(moment, node)):
-            yield Finding(
-                node=node.name,
-                cause=Cause.UNKNOWN,
-                title=f"{node.name} does not tell its state",
-                evidence=f"{node.refusal or f'It answers its peers, but not at {node.address}'}.",
-                effect="Unknown: it may well serve others.",
-                advice="Check the address, the way there, and your certificate or token.",
-            )
+        if moment.is_present and node.refusal:
+            yield _untold(node, node.refusal, None)
         elif leader is not None and node is not leader and (since_s := _cut_since(moment, leader, node)):
             yield Finding(
                 node=node.name,

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, Rejected
-from raftpay.health.findings import Diagnosis
+from raftpay.health.findings import Diagnosis, Finding
 from raftpay.health.judge import judge
 from raftpay.health.observed import Observed
 from raftpay.operations import MemberList
@@ -25,6 +25,8 @@ class Doctor:
     def __init__(self, client: AsyncClient, *, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
         self._client, self._timeout_s = client, timeout_s
         self.nodes: list[Observed] = []
+        self._findings: list[Finding] = []
+        self._members_index = 0
 
     async def examine(self) -> Diagnosis:
         """Ask every member, and judge. Raises ClientError only if no node has ever told who the members are."""
@@ -36,7 +38,9 @@ class Doctor:
             with suppress(ClientError):
                 self._follow(await self._client.members(address=max(answering)[1], deadline_s=self._timeout_s))
                 self.nodes = list(await asyncio.gather(*map(self._observe, self.nodes)))
-        return judge(self.nodes, time.time())
+        diagnosis = judge(self.nodes, time.time(), lasting=self._findings)
+        self._findings = diagnosis.findings
+        return diagnosis
 
     def _follow(self, members: MemberList) -> None:
         known = {node.name: node for node in self.nodes}
@@ -55,8 +59,8 @@ class Doctor:
         try:
             status = await self._client.status(address=node.address, deadline_s=self._timeout_s)
         except ClientError as error:
-            return replace(node, status=None, refusal=str(error) if isinstance(error, Rejected) else "")
-        seen = replace(node, status=status, refusal="")
+            return node.with_status(None, str(error) if isinstance(error, Rejected) else "", time.time())
+        seen = node.with_status(status, "", time.time())
         # A node of an older release refuses.
         with suppress(ClientError):
             new = await self._client.indicators(

@@ -34,19 +34,21 @@ def judge(
     *,
     is_present: bool = True,
     patience_s: float = availability.PATIENCE_S,
+    lasting: Sequence[Finding] = (),
     model: Tree | None = None,
 ) -> Diagnosis:
     """Diagnose the cluster of these members at time_s of the observer's clock.
 
     is_present: their statuses are of that moment; if not, only their samples are used.
     patience_s: for so long a missing node or leader is only pending. model: instead of the shipped one.
+    lasting: the findings of a moment ago, which saves searching for their beginning.
     """
     moment = Moment(nodes, time_s, is_present)
     absent = list(availability.absences(moment))
     is_majority_down = any(one.cause is Cause.NODE_DOWN and one.effect == availability.STOPPED for one in absent)
     pending = [one for one in absent if not is_majority_down and time_s - (one.since_s or 0.0) < patience_s]
     gone = {one.node for one in absent if one.cause is Cause.NODE_DOWN}
-    slow = [one for one in slow_nodes(moment, model or shipped()) if one.node not in gone]
+    slow = [one for one in slow_nodes(moment, model or shipped(), lasting) if one.node not in gone]
     findings = [one for one in absent if one not in pending] + (slow or list(slow_cluster(moment)))
     findings += [one for rule in _RULES for one in rule(moment)]
     explained = {one.node for one in slow} | {one.node for one in findings if one.cause is Cause.DISK_FILLING}
@@ -83,7 +85,8 @@ def episodes(nodes: Sequence[Observed], now_s: float) -> list[Finding]:
     lasting: dict[tuple[str | None, Cause], Finding] = {}
     times = [at_s + _STEP_S * step for step in range(1, int((now_s - at_s) / _STEP_S))]
     for time_s in [*_without_gaps(nodes, times), now_s]:
-        found = {(one.node, one.cause): one for one in judge(nodes, time_s, is_present=time_s == now_s).findings}
+        diagnosis = judge(nodes, time_s, is_present=time_s == now_s, lasting=list(lasting.values()))
+        found = {(one.node, one.cause): one for one in diagnosis.findings}
         ended += [replace(one, until_s=time_s) for key, one in lasting.items() if key not in found]
         lasting = {key: lasting.get(key) or replace(one, since_s=one.since_s or time_s) for key, one in found.items()}
     return sorted([*ended, *lasting.values()], key=lambda one: one.since_s or 0.0)

@@ -20,6 +20,7 @@ class Observed:
     """A member of the cluster.
 
     status: None if it did not answer. refusal: why, if something answered but would not tell; else "".
+    silent_since_s: when the observer first had no answer; None while it has one.
     samples: the oldest first; none from a node of an older release. shift_s: from their times to the observer's clock.
     machine: as in Samples.
     """
@@ -30,9 +31,14 @@ class Observed:
     is_voter: bool = True
     status: NodeStatus | None = None
     refusal: str = ""
+    silent_since_s: float | None = None
     samples: Sequence[Sample] = ()
     shift_s: float = 0.0
     machine: str = ""
+
+    def with_status(self, status: NodeStatus | None, refusal: str, now_s: float) -> "Observed":
+        since_s = self.silent_since_s or now_s if status is None else None
+        return replace(self, status=status, refusal=refusal, silent_since_s=since_s)
 
     def after_s(self, status: NodeStatus) -> float:
         """From when on samples are missing. All are if the node has restarted, because their times may have moved."""

@@ -95,12 +95,13 @@ def _is_confirmed(moment: Moment, verdict: Verdict, peer: str, model: Tree) -> b
     )
 
 
-def slow_nodes(moment: Moment, model: Tree) -> Iterator[Finding]:
+def slow_nodes(moment: Moment, model: Tree, lasting: Sequence[Finding]) -> Iterator[Finding]:
     window, leader = Window(moment), moment.leader
     for verdict, (signals, peer) in _verdicts(moment, window, model).items():
-        if not _is_confirmed(moment, verdict, peer, model):
+        since_s = next((one.since_s for one in lasting if (one.node, one.cause) == verdict), None)
+        if since_s is None and not _is_confirmed(moment, verdict, peer, model):
             continue
-        since_s = _since(moment, verdict, model)
+        since_s = since_s or _since(moment, verdict, model)
         name, cause = verdict
         advice = _ADVICE[cause]
         if leader is not None and leader.name == name:

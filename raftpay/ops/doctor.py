@@ -39,7 +39,9 @@ def observe(view: ClusterView, certificate: Path | None, known: Sequence[Observe
 
 
 def _with_samples(known: Observed, seen: SeenNode, certificate: Path | None) -> Observed:
-    node = replace(known, address=seen.address, status=seen.status, refusal="" if seen.is_down else seen.problem)
+    node = replace(known, address=seen.address).with_status(
+        seen.status, "" if seen.is_down else seen.problem, time.time()
+    )
     if seen.status is not None:
         asked = SamplesAfter(known.after_s(seen.status))
         with suppress(ProtocolError):

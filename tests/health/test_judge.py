@@ -6,7 +6,7 @@ import pytest
 
 from raftpay.health.findings import Cause
 from raftpay.health.judge import episodes, in_hindsight, judge
-from raftpay.operations import EpochInfo, ScrubInfo, ShippingInfo
+from raftpay.operations import EpochInfo, PeerInfo, ScrubInfo, ShippingInfo
 from tests.health.story import START_S, Story
 
 ALL = "n1 n2 n3"
@@ -137,6 +137,16 @@ def test_a_node_that_has_just_gone_is_neither_a_finding_nor_healthy():
     assert diagnosis.findings == []
     assert [one.node for one in diagnosis.pending] == ["n2"]
     assert "healthy" not in diagnosis.summary
+
+
+@pytest.mark.parametrize(("silent_s", "found"), [(1, []), (20, [("n1", "unknown")])])
+def test_a_leader_that_answers_only_its_peers_may_be_stopping_and_is_not_down(silent_s, found):
+    story = Story().says("n2 n3", peers=[PeerInfo("n1", connected=True)])
+    leader, *others = story.nodes
+
+    findings = judge([leader.with_status(None, "", story.now_s - silent_s), *others], story.now_s).findings
+
+    assert [(one.node, one.cause) for one in findings] == found
 
 
 def test_a_lost_majority_is_a_finding_at_once():
