@@ -7,6 +7,8 @@ ledger.py calls this.
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftpay.ledger.books import Books
 from raftpay.ledger.operate import operate
 from raftpay.ledger.results import AccessResult, OperatorResult
@@ -21,12 +23,15 @@ def carry_out(books: Books, act: Act, time: int) -> OperatorResult | AccessResul
     """Makes the change and records the act, or returns why not. time: the act's, nanoseconds."""
     if isinstance(act.change, Access):
         known = books.access.get(act.change.name)
-        if known == act.change:
+        entry = act.change
+        if known is not None and not entry.role and books.switch is not None:
+            entry = replace(entry, accounts=known.accounts)
+        if known == entry:
             return AccessResult.DONE  # sent again
-        if known is not None and act.change.role:
+        if known is not None and entry.role:
             return AccessResult.NAME_TAKEN
-        books.access[act.change.name] = act.change
-    elif isinstance(act.change, Operate) and (result := operate(books.accounts, act.change)):
+        books.access[entry.name] = entry
+    elif isinstance(act.change, Operate) and (result := operate(books, act.change, time)):
         return result
     _record(books, act, time)
     return OperatorResult.DONE

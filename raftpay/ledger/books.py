@@ -6,16 +6,20 @@ decide, then call this; history.py, queries.py and digest.py read the tables. Th
 the same tables (native/applying_books.pxi).
 """
 
-from typing import Final
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from raftpay.ledger.accounts import CLOSED, Accounts
 from raftpay.ledger.histories import Histories
+from raftpay.ledger.metadata import text_of
 from raftpay.ledger.movements import Movements
+from raftpay.ledger.notes import Details, NoteKind, reference_for
 from raftpay.ledger.pendings import EXPIRED, EXPIRIES_PER_COMMAND_MAX, POSTED, VOIDED, Pendings
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import Movement
 from raftpay.ledger.totals import Totals
-from raftpay.ledger.transfers import EXPIRY, KINDS, NO_LINK, PENDING, POST, REVERSAL, VOID, balance_change
+from raftpay.ledger.transfers import EXPIRY, KINDS, NO_LINK, NOTE, PENDING, POST, REVERSAL, VOID, balance_change
 from raftpay.ledger.types import Access, Account, Transfer, TransferFlag
 
 CLOSING_DEBIT: Final = int(TransferFlag.CLOSING_DEBIT)
@@ -27,16 +31,39 @@ CLOSING: Final = CLOSING_DEBIT | CLOSING_CREDIT
 _EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
 
 
+class Switch(NamedTuple):
+    """Where command version 4 began: the next row and the next account at that moment."""
+
+    row: int
+    account: int
+
+
 class Books:
     """Every table. Between commands debits equal credits in each currency, pending and posted alike.
 
     access: by name, also those whose access was taken back.
     failed_ids: ids of transfers refused because of the state at that moment: those of the blocks in memory, and older
-        ones recalled for the current command.
+        ones recalled for the current command. Each with the reason.
+    switch: None until the first command of version 4. Before that nothing is stored that older releases do not store.
+    caller, prefix: who makes the request that is being applied, and the accounts that it is limited to; "" for none.
+    transaction_id: of the legs that are being entered.
     volume: the sum of all amounts ever entered. Images have it.
     """
 
-    __slots__ = ("access", "accounts", "failed_ids", "histories", "pendings", "totals", "transfers", "volume")
+    __slots__ = (
+        "access",
+        "accounts",
+        "caller",
+        "failed_ids",
+        "histories",
+        "pendings",
+        "prefix",
+        "switch",
+        "totals",
+        "transaction_id",
+        "transfers",
+        "volume",
+    )
 
     def __init__(self, first_number: int = 0) -> None:
         self.access: dict[str, Access] = {}
@@ -45,11 +72,20 @@ class Books:
         self.histories = Histories(self.accounts, self.transfers)
         self.totals = Totals(self.accounts, self.transfers)
         self.pendings = Pendings(first_number)
-        self.failed_ids: dict[str, None] = {}
+        self.failed_ids: dict[str, Refusal] = {}
         self.volume = 0
+        self.switch: Switch | None = None
+        self.caller = self.prefix = self.transaction_id = ""
+
+    def serve(self, caller: str) -> None:
+        """Begins a request of this caller."""
+        self.caller = "" if self.switch is None else caller
+        entry = self.access.get(self.caller)
+        self.prefix = "" if entry is None else entry.accounts
 
     def open_account(self, event: Account, created_at: int) -> None:
-        self.accounts.add(event, created_at)
+        first_row = 0 if self.switch is None else len(self.transfers)
+        self.accounts.add(event, created_at, caller=self.caller, first_row=first_row)
         self.histories.open_account()
 
     def take_back_accounts_to(self, count: int) -> None:
@@ -58,9 +94,11 @@ class Books:
             self.accounts.take_back()
             self.histories.take_back_account()
 
-    def record_failure(self, transfer_id: str, refusal: Refusal = NO_REFUSAL) -> None:
+    def record_failure(self, transfer_id: str, result: int, place: int = 0) -> None:
+        """Spends the id. place: as in Refusal."""
         if transfer_id not in self.failed_ids:
-            self.failed_ids[transfer_id] = None
+            refusal = NO_REFUSAL if self.switch is None else Refusal(int(result), place, self.caller)
+            self.failed_ids[transfer_id] = refusal
             self.transfers.open.failed.append(transfer_id)
             self.transfers.open.refusals.append(refusal)
 
@@ -96,7 +134,7 @@ class Books:
             transfers.expiries += 1
             transfers.last_expiry_at = timestamp
         else:
-            # Equal only for the record of acts.
+            # Equal only for the record of acts, and for the legs of a transaction.
             assert timestamp >= transfers.last_timestamp
             transfers.rows[event.id] = row
             transfers.last_timestamp = timestamp
@@ -114,6 +152,9 @@ class Books:
         block.links.append(link)
         block.target_amounts.append(target_amount)
         block.timeouts.append(event.timeout_s)
+        block.callers.append(self.caller)
+        block.metadata.append(text_of(event.metadata) or ("" if target is None or flags == EXPIRY else target.metadata))
+        block.transaction_ids.append(self.transaction_id)
         block.pad()
         self.volume += amount
         if flags & CLOSING:
@@ -121,6 +162,19 @@ class Books:
         elif target is not None and flags & (VOID | EXPIRY):
             self._set_closed(target.flags, debit, credit, is_closed=False)
         self.histories.add(row, debit=debit, credit=credit)
+
+    def note(
+        self, kind: NoteKind, account: int, found: Details, metadata: str = "", of: tuple[str, int] = ("", NO_LINK)
+    ) -> None:
+        """Enters a note, which is never taken back. of: the id of a transaction and the row of its first leg."""
+        transfers, (id_, link) = self.transfers, of
+        row, timestamp = len(transfers), max(transfers.last_timestamp, transfers.last_expiry_at)
+        reference = reference_for(found)
+        note = Movement(row, id_, account, account, 0, timestamp, kind, NOTE, reference, link, "", 0, 0)
+        transfers.open.extend([replace(note, caller=self.caller, metadata=metadata)])
+        transfers.notes += 1
+        if id_:
+            transfers.rows[id_] = row
 
     def _note_kind(self, row: int, event: Transfer, amount: int, timestamp: int, target: Movement | None) -> int:
         """Applies the effects on other transfers. Returns the link of the new row."""

@@ -95,7 +95,7 @@ class Changes:
 
     @property
     def _switch(self) -> Position | None:
-        return self.extent
+        return None if self._books.switch is None else Position(*self._books.switch)
 
     @property
     def end(self) -> Position | None:

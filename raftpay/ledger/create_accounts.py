@@ -7,6 +7,7 @@ from typing import Final
 
 from raftpay.ledger.books import Books
 from raftpay.ledger.forms import is_amount, is_code, is_currency, is_id, is_reference
+from raftpay.ledger.metadata import is_metadata, text_of
 from raftpay.ledger.results import CreateAccountResult, Result
 from raftpay.ledger.types import Account, AccountFlag
 
@@ -48,6 +49,8 @@ class AccountOpener:
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_CODE
         if event.overdraft_limit != accounts.first_limit(row):
             return CreateAccountResult.EXISTS_WITH_DIFFERENT_OVERDRAFT_LIMIT
+        if event.metadata and text_of(event.metadata) != accounts.first_metadata[row]:
+            return CreateAccountResult.EXISTS_WITH_DIFFERENT_METADATA
         return CreateAccountResult.EXISTS
 
     def create(self, event: Account, time: int) -> CreateAccountResult:
@@ -79,6 +82,8 @@ class AccountOpener:
             return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
         if event.overdraft_limit and not flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
             return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
+        if not is_metadata(event.metadata):
+            return CreateAccountResult.METADATA_INVALID
         created_at = self._books.accounts.created_at
         if flags & self.imported_flag and created_at and event.timestamp <= created_at[-1]:
             return CreateAccountResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS

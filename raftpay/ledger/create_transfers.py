@@ -9,6 +9,8 @@ A logged command keeps its meaning for ever, so version 1 commands follow the ve
 1. a post, void or reversal does not inherit its target's reference, and a reversal does not inherit its code;
 2. an imported transfer may be dated before an expiry that is already in the books;
 3. an overflow does not spend the transfer's id, although the same transfer could succeed once pending sums fall.
+
+Version 4 adds metadata, MAKER_ONLY and the rules of permissions.py.
 """
 
 from collections.abc import Container
@@ -19,14 +21,16 @@ from msgspec import structs
 from raftpay.ledger.accounts import CLOSED, FROZEN, LIMITS_CREDITS, LIMITS_DEBITS
 from raftpay.ledger.books import CLOSING, IMPORTED, Books
 from raftpay.ledger.forms import is_amount, is_code, is_id, is_reference
+from raftpay.ledger.metadata import is_metadata, text_of
 from raftpay.ledger.pendings import EXPIRED, NANOSECONDS, POSTED, VOIDED, expiry_of
+from raftpay.ledger.permissions import MAKER_ONLY, OF_FOREIGN_CREDIT, Target, is_theirs, is_visible, may_target
 from raftpay.ledger.results import CreateTransferResult, Result, ResultClass
 from raftpay.ledger.row import Movement
-from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
-from raftpay.ledger.types import AMOUNT_MAX, COMMAND_VERSION, TIME_MAX, Transfer, TransferFlag
+from raftpay.ledger.transfers import NOTE, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.types import AMOUNT_MAX, CALLERS_VERSION, COMMAND_VERSION, TIME_MAX, Transfer, TransferFlag
 
 CREATED: Final = CreateTransferResult.CREATED
-_KNOWN_FLAGS: Final = sum(TransferFlag) - int(TransferFlag.MAKER_ONLY)
+_KNOWN_FLAGS: Final = sum(TransferFlag)
 _BALANCING_DEBIT: Final = int(TransferFlag.BALANCING_DEBIT)
 _BALANCING_CREDIT: Final = int(TransferFlag.BALANCING_CREDIT)
 _BALANCING: Final = _BALANCING_DEBIT | _BALANCING_CREDIT
@@ -79,7 +83,13 @@ def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
         return CreateTransferResult.AMOUNT_INVALID
     if reference and not is_reference(reference):
         return CreateTransferResult.REFERENCE_INVALID
-    return CREATED if is_code(event.code) else CreateTransferResult.CODE_INVALID
+    if not is_code(event.code):
+        return CreateTransferResult.CODE_INVALID
+    if event.metadata and not is_metadata(event.metadata):
+        return CreateTransferResult.METADATA_INVALID
+    if flags & MAKER_ONLY and not kind & PENDING:
+        return CreateTransferResult.MAKER_ONLY_TRANSFER_MUST_BE_PENDING
+    return CREATED
 
 
 def _may_name_account(account_id: str, kind: int, known: Container[str]) -> bool:
@@ -121,12 +131,12 @@ class TransferCreator:
     def record(self, event: Transfer, result: Result) -> None:
         """Spends the id of a transfer that was refused because of the state at that moment."""
         if (RECORDED if self.version > 1 else _RECORDED_1)[result]:
-            self._books.record_failure(event.id)
+            self._books.record_failure(event.id, result)
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         """Enters the transfer, or returns why not. time: the event's, nanoseconds."""
         transfer_id, flags, transfers = event.id, event.flags, self._transfers
-        if flags & ~_KNOWN_FLAGS:
+        if flags & ~_KNOWN_FLAGS or (flags & MAKER_ONLY and self.version < CALLERS_VERSION):
             return CreateTransferResult.RESERVED_FLAG
         if transfer_id in transfers.rows or transfer_id in transfers.recalled:
             existing = self.find_existing(event)
@@ -140,15 +150,43 @@ class TransferCreator:
         if result:
             return result
         if flags & _SETTLING:
-            return self._settle(event, time)
-        return self._reverse(event, time) if flags & REVERSAL else self._transfer(event, time)
+            result = self._settle(event, time)
+        else:
+            result = self._reverse(event, time) if flags & REVERSAL else self._transfer(event, time)
+        return self._discreet(event, result) if self._books.prefix and result in OF_FOREIGN_CREDIT else result
+
+    def _discreet(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
+        """The result as a limited caller may know it."""
+        credited, target = event.credit_account, self._transfers.find(event.target_id)
+        if target is not None:
+            credited = self._accounts.ids[target.debit if event.flags & REVERSAL else target.credit]
+        return result if is_theirs(credited, self._books.prefix) else OF_FOREIGN_CREDIT[result]
+
+    def _target(self, event: Transfer) -> Movement | None:
+        """None also if the id is that of a transaction, or the caller may not know the transfer."""
+        target = self._transfers.find(event.target_id)
+        return target if target is not None and target.flags != NOTE and is_visible(self._books, target) else None
+
+    def _may_target(self, event: Transfer, target: Movement) -> bool:
+        books, ids = self._books, self._accounts.ids
+        named = Target(target.flags, target.caller, ids[target.debit], ids[target.credit])
+        return may_target(books.access, books.caller, event.flags, named)
 
     def find_existing(self, event: Transfer) -> CreateTransferResult | None:
         """How the event compares with the transfer that has its id; None if there is none."""
         found = self._transfers.find(event.id)
         if found is None:
             return None
+        # A leg is never taken for a transfer that looks like it. Clients of older releases know this result.
+        if (found.flags == NOTE or found.transaction_id) and is_visible(self._books, found):
+            return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
+        return self.compare(event, found)
+
+    def compare(self, event: Transfer, found: Movement) -> CreateTransferResult:
+        """EXISTS, or the first field in which the two differ."""
         account_ids = self._accounts.ids
+        if not is_visible(self._books, found):
+            return CreateTransferResult.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT
         if event.flags != found.flags:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
         if event.target_id != found.target_id:
@@ -175,6 +213,9 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CURRENCY
         if found.code not in codes:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CODE
+        # Like the currency, metadata may be left out. A client of an older release can only do that.
+        if event.metadata and text_of(event.metadata) != found.metadata:
+            return CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA
         return CreateTransferResult.EXISTS
 
     @staticmethod
@@ -257,8 +298,7 @@ class TransferCreator:
     # Settling a pending transfer.
 
     def _settle(self, event: Transfer, time: int) -> CreateTransferResult:
-        transfers = self._transfers
-        target = transfers.find(event.target_id)
+        target = self._target(event)
         if target is None:
             return CreateTransferResult.PENDING_TRANSFER_NOT_FOUND
         result = self._check_matches_pending(event, target)
@@ -273,6 +313,8 @@ class TransferCreator:
         result = self._check_still_pending(target, time)
         if result:
             return result
+        if not self._may_target(event, target):
+            return CreateTransferResult.TARGET_NOT_PERMITTED
         if event.flags & IMPORTED and self._regresses(event):
             return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS
         if event.flags & POST:
@@ -310,7 +352,7 @@ class TransferCreator:
 
     def _reverse(self, event: Transfer, time: int) -> CreateTransferResult:
         transfers = self._transfers
-        target = transfers.find(event.target_id)
+        target = self._target(event)
         if target is None:
             return CreateTransferResult.REVERSED_TRANSFER_NOT_FOUND
         # The money goes back, so the credited account is debited.
@@ -319,6 +361,8 @@ class TransferCreator:
             return CreateTransferResult.TRANSFER_MUST_HAVE_THE_SAME_CURRENCY_AS_ACCOUNTS
         if target.flags & (PENDING | VOID):
             return CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED
+        if not self._may_target(event, target):
+            return CreateTransferResult.TARGET_NOT_PERMITTED
         amount = target.amount if event.amount is None else event.amount
         if amount + transfers.reversed_amounts.of(target.row) > target.amount:
             return CreateTransferResult.EXCEEDS_REVERSIBLE_AMOUNT

@@ -11,13 +11,16 @@ from typing import Final
 
 from msgspec import structs
 
+from raftpay.ledger import create_transactions
 from raftpay.ledger.books import Books
+from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.recent import RecentHistory
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, FailedId, RowQuery, SealedHistory
 from raftpay.ledger.searching import search
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.types import Command, CreateTransfers
+from raftpay.ledger.transfers import NOTE
+from raftpay.ledger.types import Command, CreateTransactions, CreateTransfers
 
 _id_of: Final = attrgetter("id")
 _target_id_of: Final = attrgetter("target_id")
@@ -70,21 +73,29 @@ class History:
 
     # By id.
 
-    def recall(self, ids: Sequence[str]) -> Slices[None]:
+    def recall(self, ids: Sequence[str], reversed_ids: Sequence[str] = ()) -> Slices[None]:
         """Loads sealed rows for the next command's ids, and forgets those of the command before. No command may be
         applied between two slices.
+
+        reversed_ids: those among them of transactions whose legs are needed too.
         """
         books, transfers = self._books, self._books.transfers
         for id_ in self._recalled:
-            transfers.recalled.pop(id_, None)
             books.failed_ids.pop(id_, None)
+        transfers.recalled.clear()
+        transfers.recalled_legs.clear()
         self._recalled = {}
         self._recalled = yield from self._find_forgotten(ids)
         for id_, found in self._recalled.items():
             if isinstance(found, Movement):
                 transfers.recalled[id_] = found
             else:
-                books.failed_ids[id_] = None
+                books.failed_ids[id_] = found.refusal
+        for note in filter(None, map(transfers.recalled.get, dict.fromkeys(reversed_ids))):
+            if note.flags == NOTE:
+                legs = yield from self.rows(RowQuery(note.link, note.row, note.row - note.link))
+                transfers.recalled_legs[note.id] = legs
+                transfers.recalled.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
 
     def lookup(self, ids: Sequence[str]) -> Slices[list[Movement | None]]:
         """The transfer of each id, or None. All answers are as of the last slice."""
@@ -98,17 +109,17 @@ class History:
         sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, Movement)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
 
-    def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
-        """Those of the ids that a refused transfer has spent."""
-        books, found = self._books, set[str]()
+    def refusals(self, ids: Sequence[str]) -> Slices[list[Refusal | None]]:
+        """Why each id was spent; None if it was not."""
+        books, found = self._books, dict[str, Refusal]()
         dropped = -1
         while dropped < books.transfers.dropped_blocks:
             # Blocks dropped during a read are searched in the next round.
             dropped = books.transfers.dropped_blocks
-            found.update(id_ for id_ in ids if id_ in books.failed_ids)
-            older = yield from self._find_forgotten([id_ for id_ in ids if id_ not in found])
-            found.update(id_ for id_, row in older.items() if isinstance(row, FailedId))
-        return found
+            found.update((id_, books.failed_ids[id_]) for id_ in ids if id_ in books.failed_ids)
+            older = yield from self._find_forgotten([id_ for id_ in ids if id_ and id_ not in found])
+            found.update((id_, row.refusal) for id_, row in older.items() if isinstance(row, FailedId))
+        return list(map(found.get, ids))
 
     def _find_forgotten(self, ids: Sequence[str]) -> Slices[dict[str, Movement | FailedId]]:
         """What the sealed history has for these ids in dropped blocks."""
@@ -216,7 +227,9 @@ class History:
 
 
 def ids_named_by(command: Command) -> Sequence[str]:
-    """The ids and targets of its transfers."""
+    """The ids and targets of its transfers and transactions."""
     batches = [request.events for request in command.requests if isinstance(request, CreateTransfers)]
     events = list(chain.from_iterable(batches))
-    return list(filter(None, chain(map(_id_of, events), map(_target_id_of, events))))
+    wholes = (request.events for request in command.requests if isinstance(request, CreateTransactions))
+    of_transactions = chain.from_iterable(map(create_transactions.ids_named_by, chain.from_iterable(wholes)))
+    return list(filter(None, chain(map(_id_of, events), map(_target_id_of, events), of_transactions)))

@@ -18,7 +18,7 @@ from msgspec import Raw, Struct, msgpack, structs
 
 from raftpay import native
 from raftpay.ledger.books import Books
-from raftpay.ledger.digest import FoldState, packed
+from raftpay.ledger.digest import FoldState, packed, runs_of
 from raftpay.ledger.image_format import (
     ACCESS_VERSION,
     PART_ROWS,
@@ -29,19 +29,25 @@ from raftpay.ledger.image_format import (
     FailedPart,
     FirstLimitsPart,
     Head,
+    MetadataPart,
     MovementsPart,
+    OpenedPart,
     OpeningPart,
+    RefusalsPart,
     RemainsPart,
     ReversedPart,
+    RunsPart,
     StatusesPart,
+    SwitchPart,
     in_parts,
     packed_message,
     spans,
 )
 from raftpay.ledger.pendings import Pendings
 from raftpay.ledger.reversed_amounts import pairs_of
-from raftpay.ledger.row import Movement, columns_of
+from raftpay.ledger.row import FIRST_VERSION, Movement, columns_of
 from raftpay.ledger.transfers import Block
+from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.ledger.window import Window
 
 # The limits and the four balances.
@@ -89,8 +95,10 @@ class LedgerImage:
         self._columns = accounts
         self._first_slot = pendings.first_slot
         left_out = window.count_needless_blocks()
+        self._switch = None if books.switch is None else SwitchPart(*books.switch, transfers.notes)
+        version = CALLERS_VERSION + 1 if self._switch else ACCESS_VERSION if books.access else ACCESS_VERSION - 1
         self._head = Head(
-            version=max(ACCESS_VERSION if books.access else ACCESS_VERSION - 1, transfers.open.version + 1),
+            version=max(version, transfers.open.version + 1),
             sizes=structs.astuple(window.sizes),
             time=time,
             volume=str(books.volume),
@@ -110,6 +118,7 @@ class LedgerImage:
         self._guards = accounts.guards[:]
         self._statuses = pendings.statuses[:]
         self._first_limits = accounts.first_limits.copy()
+        self._changed_metadata = accounts.changed_metadata.copy()
         self._access = [*books.access.values()]
         self._reversed_amounts = transfers.reversed_amounts.shared_parts()
         self._remains = transfers.remains.parts()
@@ -135,8 +144,15 @@ class LedgerImage:
         closed = (*self._blocks[:-1], *(part.cells for part in self._remains))
         row_version = max([self._head.version - 1, *(cells.version for cells in closed)])
         yield structs.replace(self._head, version=row_version + 1)
+        yield from [self._switch] if self._switch else []
         for first, last in spans(self._head.accounts):
             yield self._accounts(first, last)
+            if self._switch and last > self._switch.account:
+                accounts, part = self._columns, slice(first, last)
+                yield OpenedPart(
+                    accounts.callers[part], accounts.first_metadata[part], packed(accounts.first_rows[part])
+                )
+        yield from map(MetadataPart, in_parts(self._changed_metadata.items()))
         for first, last in spans(len(self._opening[0])):
             yield OpeningPart([packed(column[first:last]) for column in self._opening])
         for first, last in spans(len(self._statuses)):
@@ -173,12 +189,16 @@ class LedgerImage:
         """The part of the block that existed then: the open block goes on growing."""
         yield BlockHead(block.first, block.first_slot, block.first_failed)
         for first, last in spans(min(len(block.ids), self._head.movements - block.first)):
+            oldest = block.texts(FIRST_VERSION)
+            if later := [runs_of(column, first, last) for column in block.texts(row_version)[len(oldest) :]]:
+                yield RunsPart([(packed(counts), _texts(texts, 0, len(texts))) for counts, texts in later])
             yield MovementsPart(
-                [_texts(column, first, last) for column in block.texts(row_version)],
+                [_texts(column, first, last) for column in oldest],
                 [packed(column[first:last]) for column in block.columns(row_version)],
             )
         for first, last in spans(min(len(block.failed), self._head.failed - block.first_failed)):
-            yield FailedPart(block.failed[first:last])
+            ids = block.failed[first:last]
+            yield RefusalsPart(ids, block.refusals[first:last]) if self._switch else FailedPart(ids)
 
     def _accounts(self, first: int, last: int) -> AccountsPart:
         accounts = self._columns

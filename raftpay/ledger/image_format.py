@@ -14,12 +14,13 @@ import msgspec
 from msgspec import Struct
 
 from raftpay.ledger.digest import FoldState
+from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.row import VERSIONS, Movement
 from raftpay.ledger.types import Access
 
 # Version 2 has 32-bit links and starts at row 0. Version 4 has an access list; an image without one is written as
 # version 3, so that older releases can read it. In the same way, version n + 1 has the columns of command version n
-# (row.py), and is written only if a row needs them.
+# (row.py), and is written only if a row needs them. Version 5 is written from the switch to command version 4 on.
 ACCESS_VERSION: Final = 4
 IMAGE_VERSION: Final = max(ACCESS_VERSION, VERSIONS[-1] + 1)
 IMAGE_VERSION_MIN: Final = 2
@@ -99,6 +100,41 @@ class MovementsPart(Struct, frozen=True, array_like=True, tag=3):
     columns: list[bytes]
 
 
+class RunsPart(Struct, frozen=True, array_like=True, tag=11):
+    """The columns of texts that later versions add, for the MovementsPart that follows. Each as digest.runs_of it."""
+
+    columns: list[tuple[bytes, list[str]]]
+
+
+class RefusalsPart(Struct, frozen=True, array_like=True, tag=12):
+    """In place of a FailedPart, since version 5."""
+
+    ids: list[str]
+    refusals: list[Refusal]
+
+
+class SwitchPart(Struct, frozen=True, array_like=True, tag=13):
+    """Books.switch and Movements.notes."""
+
+    row: int
+    account: int
+    notes: int
+
+
+class OpenedPart(Struct, frozen=True, array_like=True, tag=14):
+    """What version 5 adds to the AccountsPart before it."""
+
+    callers: list[str]
+    first_metadata: list[str]
+    first_rows: bytes
+
+
+class MetadataPart(Struct, frozen=True, array_like=True, tag=15):
+    """Some pairs of Accounts.changed_metadata."""
+
+    pairs: list[tuple[int, str]]
+
+
 class FailedPart(Struct, frozen=True, array_like=True, tag=4):
     ids: list[str]
 
@@ -150,6 +186,11 @@ Part = (
     | OpeningPart
     | FirstLimitsPart
     | ReversedPart
+    | RunsPart
+    | RefusalsPart
+    | SwitchPart
+    | OpenedPart
+    | MetadataPart
 )
 
 _encoder: Final = msgspec.msgpack.Encoder()

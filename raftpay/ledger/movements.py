@@ -44,10 +44,11 @@ class Movements:
         memory covers rows from the base on. base_segment: the number of segments below it.
     rows: id -> row, only for transfers in blocks and remains.
     remains: the open pending transfers of dropped blocks, and some that have ended since.
-    recalled: id -> transfer of a dropped block that the current command names.
+    recalled: id -> transfer of a dropped block that the current command names. recalled_legs: the legs of each such
+        transaction that it reverses.
     reversed_amounts: how much of each row its reversals have sent back in total. Covers all rows, dropped ones
         included.
-    expiries: how many rows, ever, are expiries rather than transfers.
+    expiries: how many rows, ever, are expiries rather than transfers. notes: the same for notes.
     last_timestamp: of the last transfer, 0 at first; imported transfers must be later.
     last_expiry_at: the timestamp of the last expiry, 0 at first.
     is_overtaken: whether a transfer was ever imported with a timestamp before that of an expiry already entered.
@@ -66,8 +67,10 @@ class Movements:
         "is_overtaken",
         "last_expiry_at",
         "last_timestamp",
+        "notes",
         "open",
         "recalled",
+        "recalled_legs",
         "remains",
         "reversed_amounts",
         "rows",
@@ -83,8 +86,9 @@ class Movements:
         self.base_segment = 0
         self.rows = id_rows(ids.of_row)
         self.recalled: dict[str, Movement] = {}
+        self.recalled_legs: dict[str, list[Movement]] = {}
         self.reversed_amounts = ReversedAmounts()
-        self.expiries = 0
+        self.expiries = self.notes = 0
         self.last_timestamp = 0
         self.last_expiry_at = 0
         self.is_overtaken = False
@@ -133,7 +137,7 @@ class Movements:
         return block.movement(row - block.first)
 
     def find(self, transfer_id: str) -> Movement | None:
-        """The transfer with that id, if it is in memory."""
+        """The transfer, or the note of a transaction, with that id, if it is in memory."""
         row = self.rows.get(transfer_id)
         return self.recalled.get(transfer_id) if row is None else self.movement(row)
 

@@ -9,7 +9,6 @@ account's history and matches no query for transfers. Its code is its kind, its 
    ledger could not be imported after a freeze. Its real time is in the details.
 """
 
-from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final
 
@@ -40,13 +39,6 @@ class Details(Struct, frozen=True, omit_defaults=True):
     overdraft_limit: int = 0
     conditions: tuple[Condition, ...] = ()
     reverses: str = ""
-
-
-class Whole(Struct, frozen=True):
-    """The rows of a transaction."""
-
-    note: Movement
-    legs: Sequence[Movement]
 
 
 _NO_DETAILS: Final = Details()

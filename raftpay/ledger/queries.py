@@ -15,6 +15,8 @@ from raftpay.ledger.books import Books
 from raftpay.ledger.history import History
 from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.notes import details
+from raftpay.ledger.permissions import prefix_of
+from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
     AccountQuery,
@@ -169,13 +171,19 @@ class Queries:
         return found
 
     def lookup_refusals(self, ids: Sequence[str], caller: str | None = None) -> Slices[list[int]]:
-        """The number of the result that spent each id; 0 if there is none. caller: only his own count."""
-        yield from ()
-        return [0] * len(ids)
+        """The number of the result that spent each id; 0 if there is none. caller: if limited, as in `refusals`."""
+        refusals = yield from self.refusals(ids, prefix_of(caller or "", self._books.access))
+        return [0 if refusal is None else refusal.result for refusal in refusals]
+
+    def refusals(self, ids: Sequence[str], prefix: str = "") -> Slices[list[Refusal | None]]:
+        """Why each id was spent; None if it was not. prefix: only the refusals of callers with that prefix count."""
+        found, access = (yield from self._all.refusals(ids)), self._books.access
+        return [one if one and prefix in ("", prefix_of(one.caller, access)) else None for one in found]
 
     def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
         """Those of the ids that a refused transfer has spent."""
-        return self._all.failed_among(ids)
+        refusals = yield from self._all.refusals(ids)
+        return {id_ for id_, refusal in zip(ids, refusals, strict=True) if refusal is not None}
 
     def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
         answer, cursor = yield from self._account_rows(query, with_balances=False)

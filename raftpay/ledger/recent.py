@@ -107,7 +107,7 @@ class RecentHistory:
 
     def _is_wanted(self, query: RowQuery, block: Block, offset: int) -> bool:
         return (
-            block.flags[offset] != EXPIRY
+            not block.flags[offset] & (EXPIRY | NOTE)
             and (query.code is None or block.codes[offset] == query.code)
             and (query.reference is None or block.references[offset] == query.reference)
             and (query.currency is None or self._books.accounts.currencies[block.debits[offset]] == query.currency)

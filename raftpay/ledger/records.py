@@ -30,6 +30,12 @@ class Results(Struct, frozen=True, array_like=True):
     results: list[int]
 
 
+class TransactionResults(Results, frozen=True, array_like=True):
+    """receipts: the encoded Receipt of each transaction; empty for a retry."""
+
+    receipts: list[bytes]
+
+
 class AccountRecord(Struct, frozen=True):
     """The current state of an account. Amounts are in minor units, created_at in nanoseconds since the epoch.
 

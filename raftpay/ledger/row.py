@@ -175,6 +175,8 @@ class Cells:
 
     def pad(self) -> None:
         """Completes rows that were added without the columns of later versions."""
+        if len(getattr(self, COLUMNS[-1].plural)) == len(self.ids):
+            return
         for column in LATER_COLUMNS:
             cells = getattr(self, column.plural)
             cells.extend([column.default] * (len(self.ids) - len(cells)))

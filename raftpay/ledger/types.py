@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 # The newest version of commands, and the oldest that this release can still write while other nodes know no newer one.
 # A version fixes what its commands do for ever: changing a rule takes a new version (see create_transfers.py).
-COMMAND_VERSION: Final = 3
+COMMAND_VERSION: Final = 4
 COMMAND_VERSION_MIN: Final = 1
 # The first version with callers, metadata, transactions, notes and the reasons of refusals.
 CALLERS_VERSION: Final = 4
@@ -143,10 +143,6 @@ class Condition(Struct, frozen=True, array_like=True, gc=False):
     with_holds: bool = False
 
 
-# A reversal as a whole counts as so many legs: a request does not tell how many it has.
-_REVERSAL_WEIGHT: Final = 32
-
-
 class Transaction(Struct, frozen=True, array_like=True):
     """A request to make several transfers, in any currencies, all or none.
 
@@ -166,8 +162,8 @@ class Transaction(Struct, frozen=True, array_like=True):
 
     @property
     def weight(self) -> int:
-        """What it counts towards the 8,190 events of a request."""
-        return len(self.legs) or _REVERSAL_WEIGHT
+        """What it counts towards the 8,190 events of a request. A reversal may have any number of legs."""
+        return len(self.legs) or LEGS_MAX
 
 
 class OperatorAction(IntEnum):
@@ -222,7 +218,8 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
 
     role: the value of an operations.Role; "" once access was taken back. A name is never used again after that.
     token: the SHA-256 of the token by which its bearer is known; empty once access was taken back.
-    accounts: the prefix of the only account ids that the role is good for; "" for all.
+    accounts: the prefix of the only account ids that the role is good for; "" for all. Since version 4 it is kept
+        when access is taken back, because it tells whose that name's holds are.
     """
 
     name: str
@@ -243,14 +240,14 @@ class Act(Struct, frozen=True, array_like=True, tag=4):
     change: Operate | Access | None = None
 
 
-Request = CreateAccounts | CreateTransfers | Operate | Act
+Request = CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | Act
 
 
 class Command(Struct, frozen=True, array_like=True):
     """What one log entry asks of the ledger.
 
     time: nanoseconds since the epoch, given by the leader, later than every time in the log before it.
-    requests: executed in order. Event i, counted over all requests of the command (an operator's action counts as one),
+    requests: executed in order. Event i, counted over all requests of the command (an action or a transaction is one),
         gets time + i. Chains and the all-or-none rule of IMPORTED end with their request. A command without requests is
         a sweep.
     """

@@ -5,7 +5,7 @@ cdef struct Row:
     int64 row, amount, timestamp, link, target_amount, timeout_s
     int32_t debit, credit
     uint16_t code, flags
-    Span id, reference, target_id
+    Span id, reference, target_id, caller, metadata, transaction_id
 
 
 cdef inline int64 _pending_change(int flags, int64 amount, int64 reserved) noexcept:
@@ -26,7 +26,7 @@ cdef class View:
     """
 
     cdef object cells
-    cdef Texts ids, references, target_ids
+    cdef Texts ids, references, target_ids, callers, metadata, transaction_ids
     cdef array debits, credits, amounts, timestamps, codes, flags, links, target_amounts, timeouts, rows
     cdef tuple numbers
     cdef int64 first, ended
@@ -34,6 +34,7 @@ cdef class View:
     def __init__(self, cells, int64 first, array rows):
         self.cells, self.first, self.rows = cells, first, rows
         self.ids, self.references, self.target_ids = cells.ids, cells.references, cells.target_ids
+        self.callers, self.metadata, self.transaction_ids = cells.callers, cells.metadata, cells.transaction_ids
         self.numbers = (
             cells.debits, cells.credits, cells.amounts, cells.timestamps, cells.codes, cells.flags, cells.links,
             cells.target_amounts, cells.timeouts,
@@ -63,12 +64,16 @@ cdef class View:
         prefetch(self.ids._ends.data.as_longlongs + place)
         prefetch(self.references._ends.data.as_longlongs + place)
         prefetch(self.target_ids._ends.data.as_longlongs + place)
+        prefetch(self.callers._ends.data.as_longlongs + place)
+        prefetch(self.metadata._ends.data.as_longlongs + place)
+        prefetch(self.transaction_ids._ends.data.as_longlongs + place)
 
     cdef inline int read(self, Py_ssize_t place, Row *row) except -1:
         assert 0 <= place < self.count()
         row.row = self.first + place if self.rows is None else self.rows.data.as_longlongs[place]
         row.id, row.reference = self.ids.span(place), self.references.span(place)
-        row.target_id = self.target_ids.span(place)
+        row.target_id, row.caller = self.target_ids.span(place), self.callers.span(place)
+        row.metadata, row.transaction_id = self.metadata.span(place), self.transaction_ids.span(place)
         row.debit, row.credit = self.debits.data.as_ints[place], self.credits.data.as_ints[place]
         row.amount, row.timestamp = self.amounts.data.as_longlongs[place], self.timestamps.data.as_longlongs[place]
         row.code, row.flags = self.codes.data.as_ushorts[place], self.flags.data.as_ushorts[place]
@@ -83,6 +88,9 @@ cdef class View:
             (self.ids, command._id_bytes),
             (self.references, command._reference_bytes),
             (self.target_ids, command._target_bytes),
+            (self.callers, 0),
+            (self.metadata, 0),
+            (self.transaction_ids, 0),
         ):
             (<Texts>texts).reserve(size)
             _reserve((<Texts>texts)._ends, command._count)
@@ -93,6 +101,9 @@ cdef class View:
         self.target_ids.add(row.target_id)
         self.ids.add(row.id)
         self.references.add(row.reference)
+        self.callers.add(row.caller)
+        self.metadata.add(row.metadata)
+        self.transaction_ids.add(row.transaction_id)
         _append[int32_t](self.debits, row.debit)
         _append[int32_t](self.credits, row.credit)
         _append[int64](self.amounts, row.amount)
@@ -109,6 +120,9 @@ cdef class View:
             _shorten(<array>column, 1)
         self.ids.take_back()
         self.references.take_back()
+        self.callers.take_back()
+        self.metadata.take_back()
+        self.transaction_ids.take_back()
         return self.target_ids.take_back()
 
 
@@ -227,6 +241,8 @@ def replay(books, block):
         view.read(place, &row)
         if not (0 <= row.debit < len(rows) and 0 <= row.credit < len(rows)):
             raise IndexError(f"row {row.row} names an unknown account")
+        if row.flags == NOTE:
+            continue
         if row.target_amount < -AMOUNT_MAX:
             raise OverflowError(f"row {row.row} has a negative amount")
         pending = _pending_change(row.flags, row.amount, row.target_amount)
@@ -401,7 +417,7 @@ cdef class Tables:
                 if not row.flags & POST:
                     self._set_closed(target, False)
         if row.flags != EXPIRY:
-            assert row.timestamp > self._last_timestamp
+            assert row.timestamp >= self._last_timestamp
             self._last_timestamp = row.timestamp
             self._rows.put(fingerprint, row.row)
         self._move(row, 1)

@@ -239,6 +239,19 @@ cdef class Texts:
                 least = place
         return self.encoded(least), self.encoded(greatest)
 
+    def runs(self, Py_ssize_t first, Py_ssize_t last):
+        """As digest.runs_of."""
+        assert 0 <= first <= last <= len(self)
+        cdef array counts = clone(_INT32, 0, zero=False)
+        cdef Texts texts = Texts()
+        cdef Py_ssize_t place, start = first
+        for place in range(first + 1, last + 1):
+            if place == last or not _is_same(self.span(place), self.span(start)):
+                _append[int32_t](counts, place - start)
+                texts.add(self.span(start))
+                start = place
+        return counts, texts
+
     def packed(self):
         """The same bytes as digest.packed_texts gives for a list: the lengths in characters, then the texts."""
         return b"".join((array("i", [len(self)]), self.lengths(), memoryview(self._data)[: self._size]))

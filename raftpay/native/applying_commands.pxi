@@ -199,9 +199,9 @@ cdef inline bint _has_valid_form(Event *event) noexcept:
         return event.target_id.size != 0 and event.target_fingerprint != event.fingerprint and not event.timeout_s
     if not event.debit_account.size or not event.credit_account.size or event.target_id.size:
         return False
-    if event.amount == NO_AMOUNT or flags & ~(PENDING | BALANCING | CLOSING):
+    if event.amount == NO_AMOUNT or flags & ~(PENDING | BALANCING | CLOSING | MAKER_ONLY):
         return False
-    return flags & PENDING != 0 or not (event.timeout_s or flags & CLOSING)
+    return flags & PENDING != 0 or not (event.timeout_s or flags & (CLOSING | MAKER_ONLY))
 
 
 cdef inline uint64 _fingerprint(Span text) noexcept:
@@ -263,13 +263,15 @@ def without_no_metadata(bytes transfers not None):
 cdef class TransferCommand:
     """A command that only creates transfers, of any kind and form.
 
-    time: the command's. sizes: how many transfers each request has.
+    time: the command's. sizes: how many transfers each request has. _callers: who made it.
     _payload: the log entry; the texts of _events are in it. _decode: makes Transfers of a msgpack array.
     _id_bytes, _reference_bytes, _target_bytes: how long those texts are together.
     """
 
     cdef readonly int64 time
     cdef readonly list sizes
+    cdef list _callers
+    cdef Text _last_caller
     cdef bytes _payload
     cdef object _decode
     cdef bytearray _memory
@@ -284,6 +286,7 @@ cdef class TransferCommand:
         """The command in a log entry (a version byte, then a Command); None if it is anything else, or corrupt."""
         cdef TransferCommand command = TransferCommand.__new__(TransferCommand)
         command._payload, command._decode, command.sizes, command._memory = payload, decode, [], bytearray()
+        command._callers = []
         try:
             return command if command._read() else None
         except ValueError:
@@ -306,9 +309,18 @@ cdef class TransferCommand:
             if log.is_odd or size > (log.end - log.at) // 5 or not self._read_request(&log, size):
                 return False
             self.sizes.append(size)
-            if fields > 2:
-                _expect(&log, not _read_text(&log).size)
+            self._read_caller(&log, fields > 2)
         return self._count and log.at == log.end and not log.is_odd
+
+    cdef int _read_caller(self, Log *log, bint is_named) except -1:
+        cdef Text caller = _read_text(log) if is_named else Text(0, 0)
+        # Requests in a row often have the same.
+        if not self._callers or not _is_same(self.span(caller), self.span(self._last_caller)):
+            self._last_caller = caller
+            self._callers.append(self.text(caller))
+        else:
+            self._callers.append(self._callers[len(self._callers) - 1])
+        return 0
 
     cdef bint _read_request(self, Log *log, Py_ssize_t size) except -1:
         cdef Event *event

@@ -77,6 +77,8 @@ cdef class Engine(Tables):
     ask: batches.create_events with the books' TransferCreator. is_recorded: create_transfers.RECORDED.
     answered: how many transfers got their result here, without Python.
     _command, _version, _results: of the command that is being applied.
+    _name, _caller: who makes the current request; the same in UTF-8. _is_limited: to some accounts. Such a caller's
+        refusals and targets are left to Python.
     """
 
     cdef object _ask, _accounts
@@ -86,7 +88,9 @@ cdef class Engine(Tables):
     cdef TransferCommand _command
     cdef int _version
     cdef Py_ssize_t _next_prefetch
-    cdef bint _has_one_currency
+    cdef bint _has_one_currency, _is_limited
+    cdef str _name
+    cdef bytes _caller
     cdef readonly int64 answered
 
     def __init__(self, books, ask, tuple is_recorded not None):
@@ -134,7 +138,7 @@ cdef class Engine(Tables):
         self._begin()
         while due != NULL and due.at <= time and count < count_max:
             self._read_pending(due.slot, &pending)
-            row.id = row.reference = Span(NULL, 0)
+            row.id = row.reference = row.caller = row.metadata = row.transaction_id = Span(NULL, 0)
             row.debit, row.credit, row.amount = pending.debit, pending.credit, pending.amount
             row.timestamp, row.code, row.flags, row.timeout_s = time, 0, EXPIRY, 0
             self._enter(&row, &pending, 0)
@@ -154,12 +158,20 @@ cdef class Engine(Tables):
         self._begin()
         self._open.reserve(command)
         self._rows.reserve(command._count)
-        for size in command.sizes:
+        self._name = None
+        for size, name in zip(command.sizes, command._callers):
+            self._serve(name)
             self._create_request(first, first + size)
             first += size
         self._end()
         self._command = self._results = None
         return results
+
+    cdef inline int _serve(self, str name) except -1:
+        if name is not self._name:
+            self._books.serve(name)
+            self._name, self._caller, self._is_limited = name, self._books.caller.encode(), bool(self._books.prefix)
+        return 0
 
     cdef int _find_accounts(self) except -1:
         cdef TransferCommand command = self._command
@@ -254,14 +266,14 @@ cdef class Engine(Tables):
         for place in range(failed - 1, first - 1, -1):
             self._take_back(events[place].fingerprint)
         self._last_timestamp = last_timestamp
-        if result == ASK:
+        if result == ASK or self._is_limited:
             return False
         if result == EXISTS and failed == first:
             return self._try_repeated(first, end)
         for place in range(first, end):
             self._results[place] = result if place == failed else LINKED_EVENT_FAILED
         if self._is_recorded[result]:
-            self._books.record_failure(self._command.text(events[failed].id))
+            self._books.record_failure(self._command.text(events[failed].id), result)
         return True
 
     cdef bint _try_repeated(self, Py_ssize_t first, Py_ssize_t end) except -1:
@@ -283,7 +295,9 @@ cdef class Engine(Tables):
 
     cdef inline bint _is_ours(self, Event *event) noexcept:
         """Version 1 has other rules for targets, and for overflows, which Python handles anyway."""
-        return event.is_usual and not (self._version == 1 and event.target_id.size)
+        if event.target_id.size:
+            return event.is_usual and self._version > 1 and not self._is_limited
+        return event.is_usual and (self._version >= 4 or not event.flags & MAKER_ONLY)
 
     cdef inline int _create(self, Event *event, int64 time) except -1:
         """Enters the transfer, or returns why not, or ASK."""
@@ -302,6 +316,8 @@ cdef class Engine(Tables):
         row.id, row.reference = self._command.span(event.id), self._command.span(event.reference)
         row.debit, row.credit, row.amount, row.timestamp = event.debit, event.credit, event.amount, time
         row.code, row.flags, row.timeout_s = event.code, event.flags, event.timeout_s
+        row.caller = Span(PyBytes_AS_STRING(self._caller), len(self._caller))
+        row.metadata = row.transaction_id = Span(NULL, 0)
         if not event.target_id.size:
             result = self._check_transfer(event, &row)
         elif self._find(event.target_fingerprint, self._command.span(event.target_id), &target):
@@ -327,7 +343,7 @@ cdef class Engine(Tables):
         cdef Row target
         if event.flags != found.flags or event.timeout_s != found.timeout_s or not _is_same(target_id, found.target_id):
             return False
-        if not (_names(event.debit, found.debit) and _names(event.credit, found.credit)):
+        if found.transaction_id.size or not (_names(event.debit, found.debit) and _names(event.credit, found.credit)):
             return False
         if event.flags & BALANCING:
             if found.amount > event.amount:
@@ -359,8 +375,12 @@ cdef class Engine(Tables):
 
     cdef int _check_targeted(self, Event *event, Row *row, Row *target) except -1:
         """A post, void or reversal. Fills in the row what the event leaves to its target."""
-        if not self._has_currency(event, target.debit):
+        if target.flags == NOTE or not self._has_currency(event, target.debit):
             return ASK
+        if target.flags & MAKER_ONLY and not _is_same(target.caller, row.caller):
+            return ASK
+        if not row.metadata.size:
+            row.metadata = target.metadata
         if row.amount == NO_AMOUNT:
             row.amount = target.amount
         if not row.reference.size:

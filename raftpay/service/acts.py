@@ -1,13 +1,15 @@
 """What controllers and admins do: freeze and limit accounts, grant and revoke access, change members.
 
 Each act of a caller with a name goes into the ledger with that name (ledger/acts.py). On a cluster without TLS nobody
-has one, and nothing is recorded.
+has one, and only changes to accounts leave a row (ledger/notes.py).
 """
 
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from raftpay.config import ClusterConfig, address_complaint, name_complaint
 from raftpay.errors import (
@@ -36,7 +38,7 @@ from raftpay.operations import (
 )
 from raftpay.replica.replica import Replica
 from raftpay.service.callers import LOCAL, current, operations_of
-from raftpay.service.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, Refusals
+from raftpay.service.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, Refusals, StandIn
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.hold_owners import token_mark
 from raftpay.service.requests import check_act
@@ -84,10 +86,10 @@ class Acts:
             limit = f" {change.overdraft_limit}" if change.action is OperatorAction.SET_OVERDRAFT_LIMIT else ""
             self._submit(call, f"{change.action.name.lower()} {change.account_id}{limit}", change)
         else:
-            self._group_commit.submit(call, check_act(change), is_single=True)
+            self._group_commit.submit(call, check_act(replace(change, by=call.caller.recorded_name)), is_single=True)
 
     def _update_account(self, call: Call, asked: AccountUpdate) -> None:
-        update = UpdateAccount(asked.account_id[: ID_LENGTH_MAX + 1], asked.metadata)
+        update = UpdateAccount(asked.account_id[: ID_LENGTH_MAX + 1], asked.metadata, call.caller.recorded_name)
         self._group_commit.submit(call, check_act(update), is_single=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
@@ -221,19 +223,17 @@ class Acts:
             call.answer(MembersChanged(self._raft.members_index) if reply is None else reply)
 
 
-class _Recording:
+class _Recording(StandIn):
     """Replaces the call of an act while that is being recorded. begin: carries out the act."""
 
     def __init__(self, call: Call, begin: Callable[[], None]) -> None:
-        self._call, self._begin = call, begin
-        self.outlet, self.caller, self.size_bytes = call.outlet, call.caller, call.size_bytes
-        self.message_id, self.is_open, self.is_refused = call.message_id, True, False
+        super().__init__(call)
+        self._begin = begin
 
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         self.is_open = False
         self._begin()
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        self.is_open, self.is_refused = False, True
         # It may have been recorded, but not carried out.
-        self._call.refuse(UNAVAILABLE if code == UNKNOWN else code, message, leader=leader)
+        super().refuse(UNAVAILABLE if code == UNKNOWN else code, message, leader=leader)

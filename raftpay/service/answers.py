@@ -46,7 +46,7 @@ ANSWERS: Final[dict[Operation[Any, Any], Answer]] = {  # Any: each row has its o
         "totals": [line.in_decimal() for line in ledger.trial_balance()],
     },
     Operations.list_access: lambda ledger, _, asked: [
-        AccessInfo(entry.name, entry.role, entry.accounts) for entry in ledger.access.values()
+        AccessInfo(entry.name, entry.role, entry.accounts if entry.role else "") for entry in ledger.access.values()
     ],
     Operations.state_digest: _state_digest,
 }

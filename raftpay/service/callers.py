@@ -11,7 +11,7 @@ from functools import lru_cache
 from hmac import compare_digest
 from typing import Any, Final
 
-from raftpay.ledger import Access
+from raftpay.ledger import LOCAL_CALLER, Access
 from raftpay.operations import OPERATIONS, Operation, Operations, Role
 
 # The other roles whose operations a role includes. Only payers move money.
@@ -37,6 +37,11 @@ class Caller:
     name: str
     operations: frozenset[Operation[Any, Any]]  # Any: each has types of its own
     accounts: str = ""
+
+    @property
+    def recorded_name(self) -> str:
+        """As the rows of the ledger have it."""
+        return LOCAL_CALLER if self is LOCAL else self.name
 
 
 def operations_of(role: Role | None) -> frozenset[Operation[Any, Any]]:

@@ -101,6 +101,23 @@ class Call(Protocol):
         ...
 
 
+class StandIn:
+    """Takes the place of a call, for a subclass to step in when it ends."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self.outlet, self.caller, self.size_bytes = call.outlet, call.caller, call.size_bytes
+        self.message_id, self.is_open, self.is_refused = call.message_id, True, False
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        self.is_open = False
+        self._call.answer(reply, size_bytes_max=size_bytes_max)
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        self.is_open, self.is_refused = False, True
+        self._call.refuse(code, message, leader=leader)
+
+
 class Refusals:
     """Turns errors of other packages into refusals.
 

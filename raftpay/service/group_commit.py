@@ -18,14 +18,14 @@ from msgspec.structs import replace
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
 from raftpay.errors import ClockError, ClosedBooksError, DiskFullError, LeadershipLostError, NotLeaderError
 from raftpay.ledger import CreateTransferResult, Results
+from raftpay.ledger.records import TransactionResults
 from raftpay.log import log_line
 from raftpay.replica.epochs import Epoch, Turn, encode_turn
-from raftpay.replica.machine import COMMAND_VERSION_MIN
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, Refusals
 from raftpay.service.command_time import CommandTime
 from raftpay.service.protection import Fences
-from raftpay.service.requests import CheckedRequest, build_command
+from raftpay.service.requests import CheckedRequest, build_command, signed
 from raftpay.service.write_queue import QueuedWrite, WriteQueue
 
 logger = logging.getLogger("raftpay.node")
@@ -175,7 +175,7 @@ class GroupCommit:
         if self._is_closed:
             call.refuse(UNAVAILABLE, STOPPING)
             return
-        limits = self._limits
+        limits, request = self._limits, signed(request, call.caller.recorded_name)
         if len(self._queue) >= limits.queue_requests_max or not self._queue.has_room(call, request):
             call.refuse(
                 OVERLOADED,
@@ -195,6 +195,11 @@ class GroupCommit:
         after: in closed books also the present epoch. They stay closed then, and no time passes in them.
         """
         self._propose([self._timed(call, act, is_single=True)], after)
+
+    def sweep(self) -> None:
+        """Log a command without requests, unless one is in flight anyway."""
+        if not self._in_flight:
+            self._propose([])
 
     def end(self, heir: int) -> None:
         """Close the books for good: the cluster of that founding goes on with them."""
@@ -299,10 +304,10 @@ class GroupCommit:
     def version(self) -> int:
         """Of new commands: the newest that every member can apply. During a rolling upgrade, the oldest member's.
 
-        A node whose release is too old even for the oldest version that can be written here stops by itself and says
-        so.
+        A node whose release is too old even for the oldest version that the ledger still takes stops by itself and
+        says so.
         """
-        return max(COMMAND_VERSION_MIN, min(self._raft.options.command_version, self._raft.command_version))
+        return max(self._ledger.version_min, min(self._raft.options.command_version, self._raft.command_version))
 
     def _tell_disk(self, error: Exception | None) -> None:
         is_full = isinstance(error, DiskFullError)
@@ -345,7 +350,10 @@ class GroupCommit:
         for write, result in zip(batch, results, strict=True):
             if write.call.is_open:
                 numbers = result.results
-                write.call.answer((result.timestamp, numbers[0] if write.is_single else bytes(numbers)))
+                if isinstance(result, TransactionResults):
+                    write.call.answer((result.timestamp, bytes(numbers), result.receipts))
+                else:
+                    write.call.answer((result.timestamp, numbers[0] if write.is_single else bytes(numbers)))
                 self.answered_count += len(numbers)
                 if any(numbers) and write.request.is_transfers:
                     self._count_declined(numbers)

@@ -1,8 +1,8 @@
-"""Remembers who placed a hold, so that a caller limited to some accounts can settle its own holds and no others.
+"""Who placed a hold before command version 4, so that a limited caller can settle its own holds and no others.
 
-A transfer has no field for its author, and the ledger's rules know no callers. So the leader puts a *mark* in front of
-the request for each such hold: an event that always fails, and whose id the ledger therefore keeps among the failed
-ids. That needs no new format, every release applies it alike, and it is sealed and backed up with the hold.
+Such a row has no caller. So until every member has version 4, the leader puts a *mark* in front of the request for each
+such hold: an event that always fails, and whose id the ledger therefore keeps among the failed ids. Every release
+applies it alike, and it is sealed and backed up with the hold.
 
 1. A mark's id is a hash of the author's prefix, the hold's id, and the timestamp that the hold gets if this very
    request creates it. Sending the id of somebody else's hold again therefore claims nothing.
@@ -20,7 +20,8 @@ from typing import Final
 
 import msgspec
 
-from raftpay.ledger import CreateTransfers, Ledger, Transfer, TransferFlag, TransferRecord
+from raftpay.ledger import Ledger, Transfer, TransferFlag, TransferRecord
+from raftpay.ledger.logged import encode_events
 from raftpay.ledger.slices import Slices
 from raftpay.service.requests import CheckedRequest
 
@@ -39,9 +40,13 @@ def _mark(mark_id: str) -> Transfer:
     return Transfer(mark_id, "", "", None, flags=int(TransferFlag.VOID_PENDING), target_id=mark_id[:-1])
 
 
+def _request(events: Sequence[Transfer]) -> bytes:
+    return b"\x92\x02" + encode_events(events)
+
+
 def token_mark(token_hash: bytes) -> CheckedRequest:
     """The request that marks a new token."""
-    encoded = _encode(CreateTransfers([_mark(_mark_id(token_hash))]))
+    encoded = _request([_mark(_mark_id(token_hash))])
     return CheckedRequest(msgspec.Raw(encoded), len(encoded), 1)
 
 
@@ -52,7 +57,7 @@ def with_marks(events: Sequence[Transfer], holds: Sequence[int], prefix: str, ti
     """
     first = time + len(holds)
     marks = [_mark(_mark_id(prefix, events[place].id, first + place)) for place in holds]
-    return _encode(CreateTransfers([*marks, *events]))
+    return _request([*marks, *events])
 
 
 def foreign_hold(ledger: Ledger, holds: Sequence[TransferRecord], prefix: str, token_hash: bytes) -> Slices[str]:

@@ -1,29 +1,34 @@
-"""Takes accounts and transfers to group commit, with the checks for limited callers that need the ledger's state.
+"""Takes accounts, transfers and transactions to group commit, with the checks for limited callers that need the
+ledger's state. Requests that concern no limited caller pass unchanged.
 
-own_accounts.py has the rules, hold_owners.py knows whose a hold is. All is decided on the leader before the log, so the
-replicated rules and results are those of every other release. Requests that concern no limited caller pass unchanged.
+own_accounts.py has the rules that need no rows. Since command version 4 the ledger itself decides who may post, void or
+reverse what (ledger/permissions.py); it is asked here beforehand only to refuse the request with a clear message.
+Before that version, and for the holds of that time, hold_owners.py knows whose a hold is.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
-from raftpay.ledger import CreateTransfers, Transfer, TransferFlag
+from raftpay.ledger import Transfer, TransferFlag, TransferRecord
 from raftpay.ledger.logged import scan_transfers
+from raftpay.ledger.permissions import is_theirs, may_target
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.operations import Role
 from raftpay.replica.replica import Replica
 from raftpay.service.callers import current
-from raftpay.service.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, Call
-from raftpay.service.group_commit import GroupCommit
+from raftpay.service.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, UNSUPPORTED, Call, StandIn
+from raftpay.service.group_commit import TOO_EARLY, GroupCommit
 from raftpay.service.hold_owners import Claims, foreign_hold, with_marks
-from raftpay.service.own_accounts import Sight, refusal
+from raftpay.service.own_accounts import Sight, refusal, transfers_in
 from raftpay.service.reads import LinearizableReads
+from raftpay.service.receipts import Receipting
 from raftpay.service.requests import CheckedRequest
 
-_transfers_of: Final = msgspec.msgpack.Decoder(CreateTransfers).decode
 _PENDING: Final = int(TransferFlag.PENDING)
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
 # What precedes the events in an encoded request.
@@ -31,7 +36,7 @@ _HEAD_BYTES: Final = 2
 
 
 class LimitedWrites:
-    """The handlers of create_accounts and create_transfers."""
+    """The handlers of create_accounts, create_transfers and create_transactions."""
 
     def __init__(
         self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, reads: LinearizableReads
@@ -41,8 +46,13 @@ class LimitedWrites:
         self._size_bytes_max = config.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX
         self._claims = Claims(replica.ledger)
 
+    @property
+    def _knows_callers(self) -> bool:
+        """Whether every hold from now on has its caller in its row, and all others can be looked up."""
+        return self._ledger.version_min >= CALLERS_VERSION
+
     def create_accounts(self, call: Call, request: CheckedRequest) -> None:
-        def in_turn() -> Iterator[None]:
+        def in_turn() -> Slices[None]:
             yield from ()
             self._group_commit.submit(call, request)
 
@@ -52,20 +62,74 @@ class LimitedWrites:
         else:
             self._group_commit.submit(call, request)
 
+    def create_transactions(self, call: Call, request: CheckedRequest) -> None:
+        call = Receipting(call, request, self._ledger, self._reads)
+        prefix = current(call.caller, self._ledger.access).accounts
+        if prefix and self._group_commit.version >= CALLERS_VERSION:
+            self._take_limited(call, request, prefix)
+        else:
+            self._group_commit.submit(call, request)
+
     def create_transfers(self, call: Call, request: CheckedRequest) -> None:
         access = self._ledger.access
         if access and (prefix := current(call.caller, access).accounts):
-            events = _transfers_of(request.encoded).events
-            if write := self._claim(call, events, _holds(events, (prefix,)), prefix):
-                self._reads.submit_local(write, self._check(write, request, access[call.caller.name].token))
-        elif access and (prefixes := self._prefixes_at_stake(request)):
-            events = _transfers_of(request.encoded).events
+            self._take_limited(call, request, prefix)
+        elif access and not self._knows_callers and (prefixes := self._prefixes_at_stake(request)):
+            events = transfers_in(request)
             if not (holds := _holds(events, prefixes)):
                 self._group_commit.submit(call, request)
             elif write := self._claim(call, events, holds, ""):
                 self._submit(write, request)
         else:
             self._group_commit.submit(call, request)
+
+    def _take_limited(self, call: Call, request: CheckedRequest, prefix: str) -> None:
+        events, version = transfers_in(request), self._group_commit.version
+        if self._knows_callers:
+            self._reads.submit_local(call, self._check(call, request, events, prefix))
+        elif version >= CALLERS_VERSION:
+            self._group_commit.sweep()
+            call.refuse(UNAVAILABLE, "the cluster is switching to a new command version; try again")
+        elif any(event.target_id and not is_theirs(event.debit_account, prefix) for event in events):
+            what = "a limited token's reversal, or its post or void that names no debit account of its own,"
+            call.refuse(UNSUPPORTED, TOO_EARLY.format(what, CALLERS_VERSION, version))
+        elif write := self._claim(call, events, _holds(events, (prefix,)), prefix):
+            self._reads.submit_local(write, self._check(write, request, events, prefix))
+
+    def _check(self, call: Call, request: CheckedRequest, events: list[Transfer], prefix: str) -> Slices[None]:
+        """In slices, because old holds and ids are looked up on disk."""
+        term, was_ready, ledger = self._raft.term, self._raft.is_ready, self._ledger
+        ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
+        found = yield from ledger.queries.lookup_transfers(ids)
+        sight = Sight(prefix, events, {one.id: one for one in found if one is not None})
+        complaint = sight.complaint_about_credits(ledger.lookup_accounts(sight.credited_in_trial()))
+        if complaint := complaint or (yield from self._complaint_about_targets(call, sight.targets(), prefix)):
+            call.refuse(FORBIDDEN, refusal(call.caller.name, prefix, complaint))
+        elif not was_ready or self._raft.term != term:
+            call.refuse(UNAVAILABLE, "the leader has changed; nothing was written, try again")
+        elif isinstance(call, _Write):
+            call.shown = sight.shown
+            self._submit(call, request)
+        else:
+            self._group_commit.submit(call, request)
+
+    def _complaint_about_targets(
+        self, call: Call, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str
+    ) -> Slices[str]:
+        name, access = call.caller.name, self._ledger.access
+        foreign = next((target for event, target in targets if not may_target(access, name, event.flags, target)), None)
+        if foreign is not None and not foreign.flags & _PENDING:
+            return f"{foreign.id!r} was not paid to one of them. Its payee, or a payer for all accounts, can reverse it"
+        if foreign is not None and foreign.flags & TransferFlag.MAKER_ONLY:
+            return (
+                f"somebody else placed the hold {foreign.id!r} with MAKER_ONLY. Only {foreign.by} can post or void it"
+            )
+        hold_id = "" if foreign is None else foreign.id
+        if not hold_id and (old := [target for _, target in targets if target.flags & _PENDING and not target.by]):
+            hold_id = yield from foreign_hold(self._ledger, old, prefix, access[name].token)
+        return hold_id and f"somebody else placed the hold {hold_id!r}. A payer for all accounts can post or void it"
+
+    # ---- before command version 4 -----------------------------------------------------------------------------------
 
     def _prefixes_at_stake(self, request: CheckedRequest) -> tuple[str, ...]:
         """Those of all limited payers; none if the request is known to have no holds."""
@@ -87,25 +151,6 @@ class LimitedWrites:
         marked = [] if events[0].flags & _IMPORTED else holds
         return _Write(call, events, marked, prefix, lambda time: self._claims.release(prefix, ids, at=time))
 
-    def _check(self, write: "_Write", request: CheckedRequest, token: bytes) -> Iterator[None]:
-        """In slices, because old holds and ids are looked up on disk. token: the hash of the caller's."""
-        term, was_ready = self._raft.term, self._raft.is_ready
-        ledger, events, prefix, name = self._ledger, write.events, write.prefix, write.caller.name
-        ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
-        found = yield from ledger.queries.lookup_transfers(ids)
-        sight = Sight(prefix, events, {one.id: one for one in found if one is not None})
-        complaint = sight.complaint_about_credits(ledger.lookup_accounts(sight.credited_in_trial()))
-        holds = [] if complaint else sight.holds_to_settle()
-        if holds and (foreign := (yield from foreign_hold(ledger, holds, prefix, token))):
-            complaint = f"somebody else placed the hold {foreign!r}. A payer for all accounts can post or void it"
-        if complaint:
-            write.refuse(FORBIDDEN, refusal(name, prefix, complaint))
-        elif not was_ready or self._raft.term != term:
-            write.refuse(UNAVAILABLE, "the leader has changed; nothing was written, try again")
-        else:
-            write.shown = sight.shown
-            self._submit(write, request)
-
     def _submit(self, write: "_Write", request: CheckedRequest) -> None:
         # Also without marks, because claims last until the request's time in the log has passed.
         if any(event.target_id or event.flags & _PENDING for event in write.events):
@@ -124,7 +169,7 @@ def _holds(events: Sequence[Transfer], prefixes: tuple[str, ...]) -> list[int]:
     ]
 
 
-class _Write:
+class _Write(StandIn):
     """Stands for a call of create_transfers on its way through the log.
 
     holds: the places of the events that get a mark. release: ends its claims; takes its time in the log, or 0.
@@ -134,11 +179,10 @@ class _Write:
     def __init__(
         self, call: Call, events: list[Transfer], holds: list[int], prefix: str, release: Callable[[int], None]
     ) -> None:
-        self._call, self._release, self._time = call, release, 0
+        super().__init__(call)
+        self._release, self._time = release, 0
         self.events, self.holds, self.prefix = events, holds, prefix
         self.shown: Callable[[bytes], bytes] = bytes
-        self.outlet, self.caller, self.size_bytes = call.outlet, call.caller, call.size_bytes
-        self.message_id, self.is_open, self.is_refused = call.message_id, True, False
 
     def encoded_at(self, time: int) -> msgspec.Raw:
         self._time = time
@@ -152,6 +196,5 @@ class _Write:
         self._call.answer((time + marks, self.shown(results[marks:])))
 
     def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
-        self.is_open, self.is_refused = False, True
         self._release(self._time)
-        self._call.refuse(code, message, leader=leader)
+        super().refuse(code, message, leader=leader)

@@ -2,7 +2,8 @@
 
 Every account that is read, opened, debited, frozen, limited or closed must be theirs. They may credit any. And they
 open only accounts that cannot be overdrawn: else they could make money, and give it to anybody. They
-settle only their own holds (hold_owners.py). Of another account a result tells them only whether it took a payment.
+end only their own holds and those in their favour, and reverse only what they were paid (ledger/permissions.py). Of
+another account a result tells them only whether it took a payment.
 """
 
 import re
@@ -10,12 +11,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from raftpay.ledger import (
     Account,
     AccountFlag,
     AccountRecord,
     CreateAccounts,
+    CreateTransactions,
     CreateTransferResult,
     CreateTransfers,
     Page,
@@ -23,29 +26,24 @@ from raftpay.ledger import (
     TransferFlag,
     TransferRecord,
 )
+from raftpay.ledger.create_transactions import completed
+from raftpay.ledger.permissions import OF_FOREIGN_CREDIT, is_theirs
 from raftpay.operations import Operation, Operations, Role
 from raftpay.service.hold_owners import MARK_PREFIX
 from raftpay.service.requests import CheckedRequest
 
-_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers).decode
+_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | CreateTransactions).decode
 # The ids that `raftpay pay` makes (payments/register.py, ids.py). They are predictable, and taking one blocks a file.
 _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
 _SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
+_TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
 _IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
 # What such a transfer moves can be taken back at no cost.
 _TRIAL: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
 
 _R: Final = CreateTransferResult
 # The results that a caller sees instead of those that would describe what is not theirs. Each replaces one refusal by
-# another, and in each case the event will never take effect as it was sent.
-_OF_FOREIGN_CREDIT: Final[dict[int, int]] = {
-    _R.ACCOUNTS_MUST_HAVE_THE_SAME_CURRENCY: _R.CREDIT_ACCOUNT_NOT_FOUND,
-    _R.CREDIT_ACCOUNT_FROZEN: _R.CREDIT_ACCOUNT_NOT_FOUND,
-    _R.CREDIT_ACCOUNT_ALREADY_CLOSED: _R.CREDIT_ACCOUNT_NOT_FOUND,
-    _R.EXCEEDS_DEBITS: _R.CREDIT_ACCOUNT_NOT_FOUND,
-    # These are checked before the payer's funds: the amount at which they begin tells the other account's turnover.
-    **dict.fromkeys(range(_R.OVERFLOWS_DEBITS_PENDING, _R.OVERFLOWS_CREDITS + 1), _R.EXCEEDS_CREDITS),
-}
+# another, and in each case the event will never take effect as it was sent. Since command version 4 the ledger does so.
 _OF_FOREIGN_ID: Final[dict[int, int]] = dict.fromkeys(
     (_R.EXISTS_WITH_DIFFERENT_FLAGS, _R.EXISTS_WITH_DIFFERENT_TARGET_ID, _R.EXISTS_WITH_DIFFERENT_TIMEOUT),
     _R.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT,
@@ -59,24 +57,42 @@ def refusal(name: str, prefix: str, complaint: str) -> str:
     return f"{name} may use only accounts {prefix}…: {complaint}"
 
 
-def _is_theirs(account_id: str, prefix: str) -> bool:
-    """The accounts that record admin actions have a space in their ids, and are nobody's."""
-    return account_id.startswith(prefix) and not account_id.startswith("raftpay ")
+def transfers_in(request: CheckedRequest) -> list[Transfer]:
+    """The transfers of a request, or the legs of its transactions as they would be entered."""
+    batch = _batch_of(request.encoded)
+    assert not isinstance(batch, CreateAccounts)
+    if isinstance(batch, CreateTransfers):
+        return batch.events
+    # A condition can break the chain after its last leg.
+    return [
+        replace(leg, flags=leg.flags | TransferFlag.LINKED) if event.conditions else leg
+        for event in batch.events
+        for leg in completed(event.id, event.legs, None)
+    ]
 
 
-def _used_by_transfers(request: CreateTransfers) -> Iterator[str]:
-    """A post or void may leave its accounts out, and a reversal has to: they count as somebody else's."""
-    for event in request.events:
-        yield event.debit_account
+def _used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
+    """The accounts of a post, void or reversal are those of its target: see ledger/permissions.py."""
+    for event in events:
+        if not event.flags & _TARGETED:
+            yield event.debit_account
         # The amount of a balancing transfer tells the balance, the result of an import when the account was opened.
         if event.flags & (TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED):
             yield event.credit_account
 
 
+def _used_by_transactions(request: CreateTransactions) -> Iterator[str]:
+    for event in request.events:
+        yield from _used_by_transfers(event.legs)
+        yield from (condition.account_id for condition in event.conditions)
+
+
 # The accounts that a request uses. Operations that are missing here concern all accounts.
 _USED: Final[dict[Operation[Any, Any], Callable[[Any], Iterable[str]]]] = {  # Any: each row has types of its own
     Operations.create_accounts: lambda request: (event.id for event in request.events),
-    Operations.create_transfers: _used_by_transfers,
+    Operations.create_transfers: lambda request: _used_by_transfers(request.events),
+    Operations.create_transactions: _used_by_transactions,
+    Operations.update_account: lambda request: [request.account_id],
     Operations.operate: lambda request: [request.account_id],
     Operations.lookup_accounts: lambda request: request.ids,
     Operations.lookup_transfers: lambda _: (),  # see only_theirs
@@ -95,7 +111,7 @@ _USED: Final[dict[Operation[Any, Any], Callable[[Any], Iterable[str]]]] = {  # A
 def only_theirs(reply: object, prefix: str) -> object:
     """The reply without transfers between other accounts: to the caller they do not exist."""
     if isinstance(reply, Page):
-        items = [one for one in reply.items if not isinstance(one, AccountRecord) or _is_theirs(one.id, prefix)]
+        items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_theirs(one.id, prefix)]
         return Page(items, reply.cursor)
     if not isinstance(reply, list):
         return reply
@@ -103,7 +119,7 @@ def only_theirs(reply: object, prefix: str) -> object:
 
 
 def _concerns(transfer: TransferRecord, prefix: str) -> bool:
-    return _is_theirs(transfer.debit_account, prefix) or _is_theirs(transfer.credit_account, prefix)
+    return is_theirs(transfer.debit_account, prefix) or is_theirs(transfer.credit_account, prefix)
 
 
 def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -> str:  # Any: the type of each row
@@ -116,7 +132,7 @@ def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
         request = _batch_of(request.encoded)
-    foreign = next((name for name in _USED[operation](request) if not _is_theirs(name, prefix)), None)
+    foreign = next((name for name in _USED[operation](request) if not is_theirs(name, prefix)), None)
     if foreign is not None:
         used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
         return f"{operation.name} {used}"
@@ -124,6 +140,10 @@ def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -
         return _complaint_about_limits(request.events)
     if operation is Operations.create_transfers:
         return next(filter(None, map(_complaint_about_transfer, request.events)), "")
+    if operation is Operations.create_transactions:
+        # The id of a transaction is checked like that of a transfer.
+        events = (one for event in request.events for one in (Transfer(event.id, "", "", None), *event.legs))
+        return next(filter(None, map(_complaint_about_transfer, events)), "")
     return ""
 
 
@@ -158,16 +178,19 @@ class Sight:
         # An event whose id exists changes nothing, and its sender must be able to learn that.
         self._new = [event for event in events if event.id not in known]
 
-    def holds_to_settle(self) -> list[TransferRecord]:
-        """The open holds on the caller's accounts that the events would post or void."""
-        targets = (self._known.get(event.target_id) for event in self._new if event.flags & _SETTLING)
-        holds = (hold for hold in targets if hold is not None and hold.pending_status == "pending")
-        return [hold for hold in holds if _is_theirs(hold.debit_account, self._prefix)]
+    def targets(self) -> list[tuple[Transfer, TransferRecord]]:
+        """The events that would end an open hold or reverse a payment that the caller can see, each with that."""
+        named = ((event, self._known[event.target_id]) for event in self._new if self._is_visible(event.target_id))
+        return [
+            (event, target)
+            for event, target in named
+            if (target.pending_status == "pending" if event.flags & _SETTLING else not target.pending_status)
+        ]
 
     def credited_in_trial(self) -> list[str]:
         """The accounts of others that are credited by a hold, or in a chain that a later event can break."""
-        trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & _SETTLING)
-        return [event.credit_account for event in trials if not _is_theirs(event.credit_account, self._prefix)]
+        trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & _TARGETED)
+        return [event.credit_account for event in trials if not is_theirs(event.credit_account, self._prefix)]
 
     @staticmethod
     def complaint_about_credits(accounts: Iterable[AccountRecord | None]) -> str:
@@ -189,8 +212,8 @@ class Sight:
             result = _OF_FOREIGN_ID.get(result, result)
         if target is not None and not self._is_visible(target.id):
             result = _OF_FOREIGN_TARGET.get(result, result)
-        if not _is_theirs(event.credit_account if target is None else target.credit_account, self._prefix):
-            result = _OF_FOREIGN_CREDIT.get(result, result)
+        if not is_theirs(event.credit_account if target is None else target.credit_account, self._prefix):
+            result = OF_FOREIGN_CREDIT.get(result, result)
         return result
 
     def _is_visible(self, transfer_id: str) -> bool:

@@ -12,7 +12,8 @@ from typing import Any, Final
 import msgspec
 
 from raftpay.errors import ProtocolError, TooLargeError
-from raftpay.ledger.logged import HAS_METADATA, scan_transfers
+from raftpay.ledger.logged import HAS_METADATA, encode_events, scan_transfers
+from raftpay.ledger.metadata import is_metadata
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,
     CALLERS_VERSION,
@@ -44,6 +45,9 @@ _TEXT_LENGTHS: Final = {
 }
 
 _MAKER_ONLY: Final = int(TransferFlag.MAKER_ONLY)
+
+# The first byte of a batch as it is checked: an array of its tag and its events. Acts have more fields.
+_BATCH_HEAD: Final = 0x92
 
 Buffer = bytes | memoryview
 
@@ -93,6 +97,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     after: as in operations.NewTransfers. It is not logged.
     encoded_at: if given, it makes the bytes that are logged instead of `encoded`, from the time of their first event.
     version: the first version of commands that can hold it. feature: what needs that version, for a message.
+    by: the encoded name of its caller, which follows a batch of events in the log; size_bytes includes it.
     """
 
     encoded: msgspec.Raw
@@ -102,6 +107,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     encoded_at: Callable[[int], msgspec.Raw] | None = None
     version: int = COMMAND_VERSION_MIN
     feature: str = ""
+    by: bytes = b""
 
     @property
     def is_transfers(self) -> bool:
@@ -172,7 +178,7 @@ def _cut(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:
     """
     if len(events) <= _SHORT_EVENT_BYTES * len(decoded):
         return events
-    return _encoder.encode([_with_cut_texts(event) for event in decoded])
+    return encode_events([_with_cut_texts(event) for event in decoded])
 
 
 def _with_cut_texts(event: Account | Transfer) -> Account | Transfer:
@@ -181,7 +187,8 @@ def _with_cut_texts(event: Account | Transfer) -> Account | Transfer:
         for name, length in _TEXT_LENGTHS.items()
         if len(text := getattr(event, name, "")) > length + 1
     }
-    return msgspec.structs.replace(event, **too_long) if too_long else event
+    event = msgspec.structs.replace(event, **too_long) if too_long else event
+    return event if is_metadata(event.metadata) else msgspec.structs.replace(event, metadata={"": ""})
 
 
 def build_command(time: int, requests: list[CheckedRequest], *, version: int = COMMAND_VERSION) -> bytes:
@@ -191,9 +198,18 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
     """
     encoded, first = [], time
     for request in requests:
-        encoded.append(request.encoded if request.encoded_at is None else request.encoded_at(first))
+        own = request.encoded if request.encoded_at is None else request.encoded_at(first)
+        if request.by and version >= CALLERS_VERSION and memoryview(own)[0] == _BATCH_HEAD:
+            own = msgspec.Raw(b"".join((b"\x93", memoryview(own)[1:], request.by)))
+        encoded.append(own)
         first += request.event_count
     return bytes((version,)) + _encoder.encode((time, encoded))
+
+
+def signed(request: CheckedRequest, name: str) -> CheckedRequest:
+    """The request with the name of its caller."""
+    by = _encoder.encode(name)
+    return msgspec.structs.replace(request, by=by, size_bytes=request.size_bytes + len(by))
 
 
 def word_complaint(error: Exception) -> tuple[str, str]:

@@ -59,7 +59,7 @@ class Service:
             # Their requests arrive checked, in the byte format of the log.
             Operations.create_accounts: writes.create_accounts,
             Operations.create_transfers: writes.create_transfers,
-            Operations.create_transactions: self.group_commit.submit,
+            Operations.create_transactions: writes.create_transactions,
             **{operation: partial(self._question, answer) for operation, answer in ANSWERS.items()},
             Operations.changes: self.tails.submit,
             Operations.state_digest: self._state_digest,

@@ -51,6 +51,7 @@ from tests.ledger.random_commands import (
     CLOSING,
     IMPORTED,
     LINKED,
+    MAKER_ONLY,
     PENDING,
     POST,
     REVERSAL,
@@ -116,7 +117,7 @@ class Run:
             events, size = list[Transfer](), self.dice.randrange(1, self.batch)
             while len(events) < size:
                 events += self.chain()
-            requests.append(CreateTransfers(events))
+            requests.append(CreateTransfers(events, self.dice.choice(("ann", "ann", "bob"))))
         return Command(self.ledger.time + self.dice.randrange(1, 10**10), list(requests))
 
     def imports(self) -> CreateTransfers:
@@ -158,6 +159,7 @@ class Run:
         dice, kind = self.dice, self.dice.random()
         if kind < 0.3:
             flags = BALANCING[kind < 0.01] if kind < 0.02 else 0
+            flags |= MAKER_ONLY if kind > 0.29 else 0
             return replace(event, flags=PENDING | flags, timeout_s=dice.choice((0, 1, 5, 60, 300)))
         if kind < 0.5 and self.holds:
             hold, flags = self.earlier(self.holds), POST if kind < 0.44 else VOID

@@ -12,16 +12,22 @@ from msgspec import structs
 from raftpay.ledger import (
     AMOUNT_MAX,
     TIME_MAX,
+    Access,
     Account,
     AccountFlag,
+    Act,
     Command,
+    Condition,
     CreateAccounts,
+    CreateTransactions,
     CreateTransfers,
     Operate,
     OperatorAction,
     Request,
+    Transaction,
     Transfer,
     TransferFlag,
+    UpdateAccount,
 )
 
 SECOND = 10**9
@@ -63,6 +69,24 @@ LONG_TIMEOUTS = (AMOUNT_MAX // SECOND, 2**40)
 REFERENCES = ("", "", "r", "rent")
 CODES = (0, 0, 1, 2)
 
+MAKER_ONLY = int(TransferFlag.MAKER_ONLY)
+METADATA = (
+    {"order": "7"},
+    {"order": "7", "by": "Müller"},
+    {"z": "", "a": 'say "hi"\n\\', "家": "賃" * 255},
+    {f"key {number}".ljust(40, "."): "v" * 255 for number in range(16)},
+    {},
+)
+ODD_METADATA = (
+    {"": "v"},
+    {"k" * 41: "v"},
+    {"k": "v" * 256},
+    {str(number): "" for number in range(17)},
+    {str(number): "賃" * 255 for number in range(11)},
+)
+# Those with a prefix are limited to some accounts, once they have been granted access.
+CALLERS = {"ann": "", "bob": "", "b-1": "b", "b-2": "b", "oh": "o"}
+
 ACCOUNT_CHANGES: dict[str, tuple[Any, ...]] = {
     "id": ("", "x" * 65, "a b"),
     "currency": ("USD", "eur", ""),
@@ -84,7 +108,7 @@ TRANSFER_CHANGES: dict[str, tuple[Any, ...]] = {
     "timeout_s": (0, 1, *LONG_TIMEOUTS),
     "timestamp": (0, 5, TIME_MAX, TIME_MAX + 1),
 }
-TRANSFER_FLAG_CHANGES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
+TRANSFER_FLAG_CHANGES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048)
 
 
 def is_lucky(dice: Random, percent: int) -> bool:
@@ -95,10 +119,12 @@ class CommandMaker:
     """Makes the commands of one run. What is told to it of the ledger serves only to hit more often.
 
     has_long_batches: now and then a batch of dozens, as a client sends them that groups what waits.
+    is_recent: with what command version 4 brought.
     """
 
-    def __init__(self, *, has_long_batches: bool) -> None:
-        self.has_long_batches = has_long_batches
+    def __init__(self, *, has_long_batches: bool, is_recent: bool = True) -> None:
+        self.has_long_batches, self.is_recent = has_long_batches, is_recent
+        self.wholes: list[Transaction] = []
         self.requests: list[Request] = []
         self.sent: dict[str, Transfer] = {}
         self.ids_made = 0
@@ -120,6 +146,8 @@ class CommandMaker:
         return Command(self.later(dice), [self.request(dice) for _ in range(count)])
 
     def request(self, dice: Random) -> Request:
+        if self.is_recent and is_lucky(dice, 30):
+            return dice.choice((self.transactions,) * 4 + (self.update, self.grant))(dice)
         kind = dice.randrange(100)
         if kind < 8:
             return self.accounts(dice)
@@ -139,7 +167,7 @@ class CommandMaker:
 
     def accounts(self, dice: Random) -> CreateAccounts:
         events = [self.account(dice) for _ in range(dice.choice((0, 1, 1, 2, 3)))]
-        return self.remember(CreateAccounts(self.linked(dice, events)))
+        return self.remember(CreateAccounts(self.linked(dice, events)), dice)
 
     def transfers(self, dice: Random) -> CreateTransfers:
         count = dice.choice((0, 1, 1, 2, 2, 3, 4, 5))
@@ -147,8 +175,8 @@ class CommandMaker:
             count = dice.choice((20, 40, 70))
             if is_lucky(dice, 70):
                 # Plain transfers and nothing else, which an implementation may have a way of its own for.
-                return self.remember(CreateTransfers(self.plain_but_one(dice, count)))
-        return self.remember(CreateTransfers(self.linked(dice, [self.transfer(dice) for _ in range(count)])))
+                return self.remember(CreateTransfers(self.plain_but_one(dice, count)), dice)
+        return self.remember(CreateTransfers(self.linked(dice, [self.transfer(dice) for _ in range(count)])), dice)
 
     def plain_but_one(self, dice: Random, count: int) -> list[Transfer]:
         events = [self.movement(dice, 99) for _ in range(count)]
@@ -178,7 +206,7 @@ class CommandMaker:
                 event = self.aged(dice, event)
             events.append(event)
         events = self.linked(dice, events)
-        return self.remember(CreateAccounts(events) if is_of_accounts else CreateTransfers(events))
+        return self.remember(CreateAccounts(events) if is_of_accounts else CreateTransfers(events), dice)
 
     def aged(self, dice: Random, event: Transfer) -> Transfer:
         """Imports have no timeouts, save a few; some touch the youngest account."""
@@ -195,7 +223,66 @@ class CommandMaker:
             return Operate(action, dice.choice(("poor", "over", "over", "a", "m4", "nobody")), limit)
         return Operate(action, dice.choice(("ice", "ice", "poor", "shut", "nobody")))
 
-    def remember(self, request: Any) -> Any:
+    def update(self, dice: Random) -> UpdateAccount:
+        pairs = dice.choice((*METADATA, *ODD_METADATA[:2], {"order": None}, {"order": "8", "by": None}))
+        return UpdateAccount(dice.choice(("a", "b", "nobody")), pairs, self.caller(dice))
+
+    def grant(self, dice: Random) -> Act:
+        name = dice.choice(tuple(CALLERS))
+        entry = Access(name, "payer", b"token", CALLERS[name]) if is_lucky(dice, 80) else Access(name, "")
+        return Act("admin", f"access {name}", entry)
+
+    def caller(self, dice: Random) -> str:
+        return dice.choice(("ann", "ann", "ann", "", *CALLERS)) if self.is_recent else ""
+
+    def transactions(self, dice: Random) -> CreateTransactions:
+        return self.remember(
+            CreateTransactions([self.transaction(dice) for _ in range(dice.choice((1, 1, 2, 4)))]), dice
+        )
+
+    def transaction(self, dice: Random) -> Transaction:
+        if self.wholes and is_lucky(dice, 25):
+            event = dice.choice(self.wholes[-8:])
+            return self.changed_whole(dice, event) if is_lucky(dice, 50) else event
+        id_, metadata = self.new_id(dice), self.metadata(dice)
+        if self.wholes and is_lucky(dice, 25):
+            event = Transaction(id_, metadata=metadata, reverses=dice.choice(self.wholes[-8:]).id)
+        else:
+            legs = [self.leg(dice) for _ in range(dice.choice((1, 2, 2, 3)))]
+            event = Transaction(id_, legs, [self.condition(dice)] if is_lucky(dice, 30) else [], metadata)
+        self.wholes.append(self.changed_whole(dice, event) if is_lucky(dice, 10) else event)
+        return self.wholes[-1]
+
+    def leg(self, dice: Random) -> Transfer:
+        debit, credit = dice.sample(("a", "b", "bank", "over"), 2)
+        event = self.transfer(dice) if is_lucky(dice, 35) else Transfer("", debit, credit, dice.choice(SMALL))
+        return structs.replace(event, id="") if is_lucky(dice, 60) else event
+
+    def condition(self, dice: Random) -> Condition:
+        low, high = dice.choice(((0, None), (None, 0), (-100, 100), (-(10**6), None), (None, None), (1, 0)))
+        return Condition(dice.choice(("a", "b", "bank", "over", *NOBODY)), low, high, is_lucky(dice, 50))
+
+    def changed_whole(self, dice: Random, event: Transaction) -> Transaction:
+        changes = (
+            {"id": dice.choice(("", "x" * 63, self.any_id(dice)))},
+            {"legs": event.legs[:-1]},
+            {"legs": event.legs[::-1]},
+            {"legs": [self.changed(dice, leg) for leg in event.legs]},
+            {"legs": [structs.replace(leg, metadata=self.metadata(dice)) for leg in event.legs]},
+            {"conditions": [self.condition(dice)]},
+            {"conditions": [Condition("a", -AMOUNT_MAX)] * 17},
+            {"metadata": dice.choice((None, *METADATA, ODD_METADATA[0]))},
+            {"reverses": self.any_id(dice)},
+        )
+        return structs.replace(event, **dice.choice(changes))
+
+    def metadata(self, dice: Random) -> dict[str, str] | None:
+        if not self.is_recent or is_lucky(dice, 70):
+            return None
+        return dice.choice(METADATA if is_lucky(dice, 90) else ODD_METADATA)
+
+    def remember(self, request: Any, dice: Random) -> Any:
+        request = structs.replace(request, by=self.caller(dice))
         self.requests.append(request)
         for event in request.events:
             if isinstance(event, Transfer):
@@ -222,6 +309,7 @@ class CommandMaker:
         account_id = dice.choice((f"new{self.ids_made}",) * 10 + LATER * 3 + tuple(known))
         flags = {"shut": int(AccountFlag.CLOSED), "debtor": NEEDS_FUNDS}.get(account_id, 0)
         account = known.get(account_id, Account(account_id, "EUR", flags=flags))
+        account = structs.replace(account, metadata=self.metadata(dice))
         if is_lucky(dice, 35):
             if is_lucky(dice, 35):
                 return structs.replace(account, flags=account.flags ^ dice.choice(ACCOUNT_FLAG_CHANGES))
@@ -240,9 +328,12 @@ class CommandMaker:
             event = self.settlement(dice, POST if kind < 80 else VOID)
         else:
             event = self.reversal(dice)
+        event = structs.replace(event, metadata=self.metadata(dice))
         return self.changed(dice, event) if is_lucky(dice, 12) else event
 
     def changed(self, dice: Random, event: Transfer) -> Transfer:
+        if self.is_recent and is_lucky(dice, 10):
+            return structs.replace(event, metadata=dice.choice((None, *METADATA)))
         if is_lucky(dice, 25):
             return structs.replace(event, flags=event.flags ^ dice.choice(TRANSFER_FLAG_CHANGES))
         if is_lucky(dice, 10):
@@ -260,7 +351,7 @@ class CommandMaker:
         credit = dice.choice([account for account in purse if account != debit])
         flags, amount = 0, dice.choice(HUGE if purse is MIGHTY else SMALL)
         if kind < 25:
-            flags = PENDING
+            flags = PENDING | MAKER_ONLY * (self.is_recent and kind < 8)
         elif kind < 32:
             flags = PENDING | dice.choice(CLOSING)
         elif kind < 42:
@@ -322,6 +413,8 @@ class CommandMaker:
 
     def any_id(self, dice: Random) -> str:
         """Mostly of a transfer that was created, else of one that was tried, or of none."""
+        if self.wholes and is_lucky(dice, 8):
+            return dice.choice(self.wholes[-8:]).id + dice.choice(("", "/0"))
         if self.created and is_lucky(dice, 75):
             return dice.choice(self.created[-12:]).id
         if not self.sent or is_lucky(dice, 10):

@@ -3,16 +3,19 @@
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from msgspec import structs
+from msgspec import msgpack, structs
 
 from raftpay.ledger import (
+    AccessResult,
     AccountQuery,
     AccountRecord,
     AccountsQuery,
+    Act,
     BalanceRecord,
     Command,
     CreateAccountResult,
     CreateAccounts,
+    CreateTransactions,
     CreateTransferResult,
     CreateTransfers,
     CurrencyTotals,
@@ -20,14 +23,19 @@ from raftpay.ledger import (
     Operate,
     OperatorResult,
     Page,
+    Receipt,
     TransferQuery,
     TransferRecord,
+    UpdateAccount,
 )
+from raftpay.ledger.slices import at_once
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.ledger.window import WindowSizes
+from raftpay.service.receipts import find_receipts
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 RESULTS = {CreateAccounts: CreateAccountResult, CreateTransfers: CreateTransferResult, Operate: OperatorResult}
+RESULTS |= {CreateTransactions: CreateTransferResult, UpdateAccount: OperatorResult, Act: AccessResult}
 PAGES_MAX = 10_000
 USUAL_SIZES = WindowSizes()
 
@@ -48,6 +56,7 @@ class Real:
     ) -> None:
         self.version = version
         self.sizes = sizes
+        self.receipts: list[Receipt] = []
         self.sealed = sealed
         self.ledger = Ledger(sealed, sizes=sizes)
         self.books = RealBooks(self.ledger, page_limit)
@@ -77,6 +86,12 @@ class Real:
 
     def apply(self, command: Command) -> list[tuple[int, list[str]]]:
         answers = self.ledger.apply(command, version=self.version)
+        self.receipts = [
+            msgpack.decode(receipt, type=Receipt) if receipt else at_once(find_receipts(self.ledger, [event.id], ""))[0]
+            for request, answer in zip(command.requests, answers, strict=True)
+            if isinstance(request, CreateTransactions)
+            for event, receipt in zip(request.events, answer.receipts, strict=True)
+        ]
         return [
             (answer.timestamp, [RESULTS[type(request)](number).name.lower() for number in answer.results])
             for request, answer in zip(command.requests, answers, strict=True)

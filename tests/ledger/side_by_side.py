@@ -11,21 +11,27 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftpay.ledger import (
+    ACTS,
     TIME_MAX,
     Account,
     AccountFlag,
     AccountQuery,
     AccountsQuery,
+    Act,
     Command,
     CreateAccounts,
+    CreateTransactions,
     CreateTransfers,
     Operate,
     OperatorAction,
     TransferQuery,
+    UpdateAccount,
 )
 from raftpay.ledger.image import LedgerImage
+from raftpay.ledger.slices import at_once
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.ledger.window import WindowSizes
+from raftpay.service.receipts import find_receipts
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real, pages
 from tests.ledger.sealed_in_memory import SealedInMemory
@@ -33,6 +39,7 @@ from tests.ledger.twin import Twin
 from tests.ledger.twin_books import BALANCES
 
 PREFIXES = {CreateAccounts: "account", CreateTransfers: "transfer", Operate: "operator"}
+PREFIXES |= {CreateTransactions: "transfer", UpdateAccount: "operator", Act: "access"}
 # Of the many instants in a history so many are asked about.
 TIMES_MAX = 20
 
@@ -62,8 +69,9 @@ class SideBySide:
     def apply(self, command: Command) -> None:
         self.commands.append(command)
         expected = self.twin.apply(command)
-        assert self.real.apply(command) == expected
+        assert (found := self.real.apply(command)) == expected, (found, expected, command)
         assert self.second.apply(msgspec.msgpack.decode(msgspec.msgpack.encode(command), type=Command)) == expected
+        assert self.real.receipts == self.second.receipts == self.twin.receipts
         for request, (_, names) in zip(command.requests, expected, strict=True):
             self.counts.update(f"{PREFIXES[type(request)]} {name}" for name in names)
         self.check_state()
@@ -106,10 +114,10 @@ class SideBySide:
         books = self.twin.books
         maker.time = self.twin.time
         maker.next_expiry = books.next_expiry()
-        maker.created = list(books.transfers.values())
+        maker.created = [one for one in books.transfers.values() if one.debit_account != ACTS]
         maker.pending = list(books.open_pendings())
         if books.accounts:
-            maker.last_account = list(books.accounts.values())[-1]
+            maker.last_account = [one for one in books.accounts.values() if one.currency != "XXX"][-1]
 
     # What must hold after each command.
 
@@ -120,8 +128,10 @@ class SideBySide:
         assert real.counts() == twin.counts()
         accounts = [*twin.accounts, "nobody", ""]
         assert self.real.ledger.lookup_accounts(accounts) == [twin.lookup_account(account) for account in accounts]
-        transfers = [*twin.transfers, *twin.failed, "nothing", ""]
+        transfers = [*twin.transfers, *twin.failed, *twin.transactions, "nothing", ""]
         assert self.real.ledger.lookup_transfers(transfers) == [twin.lookup_transfer(t) for t in transfers]
+        made = {id_: one.receipt for id_, one in list(twin.transactions.items())[-4:]} | twin.failed
+        assert at_once(find_receipts(self.real.ledger, list(made), "")) == list(made.values())
         assert real.trial_balance() == twin.trial_balance()
         assert self.real.ledger.state_digest() == self.second.ledger.state_digest()
         self.check_books_balance()
@@ -162,6 +172,7 @@ class SideBySide:
             currency=dice.choice((None, None, "EUR", "USD")),
             code=code,
             newest_first=newest_first,
+            metadata=dice.choice((None, None, {"order": "7"})),
             **span,
         )
         assert real.query_transfers(search) == twin.query_transfers(search), search
@@ -170,6 +181,7 @@ class SideBySide:
             prefix=dice.choice(("", "", "m", "la", "nobody")),
             currency=dice.choice((None, "EUR", "USD")),
             status=dice.choice((None, "open", "frozen", "closed")),
+            metadata=dice.choice((None, None, {"order": "7"})),
         )
         assert real.list_accounts(listing) == twin.list_accounts(listing), listing
         time = dice.choice([*times, 1, *(a.timestamp + dice.choice((-1, 0)) for a in twin.accounts.values())])
@@ -237,18 +249,22 @@ class SideBySide:
 def contents(twin: Twin) -> tuple[object, ...]:
     books = twin.books
     accounts = [(a, books.limit(a.id), bool(books.frozen.get(a.id))) for a in books.accounts.values()]
-    return accounts, books.transfers, books.ended, books.failed
+    return accounts, books.transfers, books.ended, books.failed, books.makers, books.metadata
 
 
 def with_one_event_changed(command: Command, dice: Random) -> Command:
     """Another code, reference, limit or act; a sweep becomes a freeze."""
     requests = list(command.requests)
-    places = [i for i, request in enumerate(requests) if isinstance(request, Operate) or request.events]
+    places = [
+        i
+        for i, request in enumerate(requests)
+        if isinstance(request, Operate | UpdateAccount) or getattr(request, "events", None)
+    ]
     if not places:
         return msgspec.structs.replace(command, requests=[Operate(OperatorAction.FREEZE, "b")])
     place = dice.choice(places)
     request = requests[place]
-    if isinstance(request, Operate):
+    if isinstance(request, Operate | UpdateAccount | CreateTransactions):
         requests[place] = Operate(OperatorAction.FREEZE, "b")
     else:
         events = list(request.events)
@@ -257,5 +273,5 @@ def with_one_event_changed(command: Command, dice: Random) -> Command:
             events[i] = msgspec.structs.replace(events[i], code=(events[i].code + 1) % 3)
         else:
             events[i] = msgspec.structs.replace(events[i], reference=events[i].reference[:9] + "!")
-        requests[place] = type(request)(events)
+        requests[place] = type(request)(events, request.by)
     return msgspec.structs.replace(command, requests=requests)

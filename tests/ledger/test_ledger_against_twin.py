@@ -65,6 +65,10 @@ class LedgerAgainstTwin(RuleBasedStateMachine):
         self.apply(dice, [self.maker.transfers(dice), self.maker.transfers(dice)])
 
     @rule(dice=dice)
+    def create_transactions(self, dice: Random) -> None:
+        self.apply(dice, [self.maker.transactions(dice)])
+
+    @rule(dice=dice)
     def create_accounts(self, dice: Random) -> None:
         self.apply(dice, [self.maker.accounts(dice)])
 
@@ -126,7 +130,7 @@ TestLedgerAgainstTwin = LedgerAgainstTwin.TestCase
 @cache
 def counts_of_run(seed: int) -> Counter[str]:
     """Plays a run of commands drawn with the seed, longer batches among them, and counts the results."""
-    dice, maker = Random(seed), CommandMaker(has_long_batches=True)
+    dice, maker = Random(seed), CommandMaker(has_long_batches=True, is_recent=seed % 4 != 3)
     sizes = WindowSizes(*dice.choice(SIZES), dice.choice(FIRST_NUMBERS))
     # What an old log holds is replayed under the rules of its time.
     pair = SideBySide(sizes, version=1 if seed % 4 == 3 else COMMAND_VERSION)
@@ -158,5 +162,5 @@ def test_the_runs_reach_every_result(kind: str) -> None:
     counts = sum((counts_of_run(seed) for seed in SEEDS), Counter())
 
     missing = [result.name.lower() for result in ENUMS[kind] if not counts[f"{kind} {result.name.lower()}"]]
-    assert "metadata" in missing[0]
+    assert missing == []
     assert kind != "transfer" or counts["transfer created"] > sum(counts.values()) // 5

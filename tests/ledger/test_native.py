@@ -44,7 +44,7 @@ def test_compiled_and_python_ledgers_agree_on_random_commands() -> None:
     counts = compare(SEEDS)
 
     assert counts["compiled"] >= COMPILED_SHARE_MIN * counts["sent"] > 10_000
-    assert [flag.name for flag in TransferFlag if not counts[flag.name]] == ["MAKER_ONLY"]
+    assert [flag.name for flag in TransferFlag if not counts[flag.name]] == []
     assert min(counts[name] for name in COMMON) > 100
 
 
@@ -61,7 +61,9 @@ def test_both_paths_leave_every_cell_the_same_after_odd_batches(seed: int) -> No
                 python.apply(Command(time, [request]))
                 compiled.apply(Command(time, [request]))
             else:
+                python._books.serve("")
                 python._books.release_due(time)
+                python._books.serve(request.by)
                 expected = create_batch(python._transfers, request.events, time)
                 maker.created += [event for event, result in zip(request.events, expected, strict=True) if not result]
 

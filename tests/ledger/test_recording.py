@@ -9,6 +9,7 @@ from raftpay.ledger import (
     Account,
     Command,
     CreateAccounts,
+    CreateTransactions,
     CreateTransferResult,
     CreateTransfers,
     Ledger,
@@ -36,9 +37,10 @@ def test_the_record_has_every_kind_of_result(version: int) -> None:
     for step in chain.from_iterable(read(version)):
         command = msgspec.msgpack.decode(step.payload[1:], type=Command)
         for request, (_, results) in zip(command.requests, step.results, strict=True):
-            found.update(results if isinstance(request, CreateTransfers) else ())
+            found.update(results if isinstance(request, CreateTransfers | CreateTransactions) else ())
 
-    assert found == set(range(CreateTransferResult.EXCEEDS_DEBITS + 1))
+    last = max(CreateTransferResult) if version >= 4 else CreateTransferResult.EXCEEDS_DEBITS
+    assert found == set(range(last + 1))
 
 
 def test_what_was_entered_with_version_1_is_recognised_when_it_is_sent_again() -> None:

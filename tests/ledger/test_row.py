@@ -8,7 +8,7 @@ import pytest
 
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.image import _packed_rows
-from raftpay.ledger.image_format import PART_ROWS, RemainsPart, read_image
+from raftpay.ledger.image_format import PART_ROWS, RemainsPart, packed_message, read_image
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.window import WindowSizes
 from tests.ledger.sealed_in_memory import SealedInMemory
@@ -53,5 +53,4 @@ def test_an_image_has_the_open_holds_of_dropped_blocks_in_full_parts(open_count:
     parts = [part for part in read_image([image])[1] if isinstance(part, RemainsPart)]
     assert [row for part in parts for row in part.movements] == sealed.movements[1 : open_count + 1]
     assert all(len(part.movements) == PART_ROWS for part in parts[:-1])
-    older = [[msgspec.structs.astuple(row)[:13] for row in part.movements] for part in parts]
-    assert all(msgspec.msgpack.encode(rows) in image for rows in older)
+    assert all(packed_message(part) in image for part in parts)

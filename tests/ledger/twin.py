@@ -11,25 +11,32 @@ from typing import Any
 from msgspec import structs
 
 from raftpay.ledger import (
+    ACTS,
     AMOUNT_MAX,
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
-    ID_LENGTH_MAX,
     REFERENCE_LENGTH_MAX,
     TIME_MAX,
+    Access,
     Account,
     AccountFlag,
+    Act,
     Command,
     CreateAccounts,
+    CreateTransactions,
     CreateTransfers,
     Operate,
     OperatorAction,
+    Receipt,
+    Request,
     Transfer,
     TransferFlag,
+    UpdateAccount,
 )
 from raftpay.ledger.pendings import EXPIRIES_PER_COMMAND_MAX
 from raftpay.ledger.types import COMMAND_VERSION
-from tests.ledger.twin_books import Books, expires_at
+from tests.ledger.twin_books import Books, expires_at, is_id, is_metadata
+from tests.ledger.twin_transactions import refusal, transact
 
 # Class state: recorded against the id, so that a later request under the same id can never become a payment.
 RECORDED = (
@@ -68,17 +75,13 @@ VOID = int(TransferFlag.VOID_PENDING)
 REVERSAL = int(TransferFlag.REVERSAL)
 BALANCING = int(TransferFlag.BALANCING_DEBIT | TransferFlag.BALANCING_CREDIT)
 CLOSING = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
+MAKER_ONLY = int(TransferFlag.MAKER_ONLY)
 DEBITS_LIMITED = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS)
 CREDITS_LIMITED = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 
-VISIBLE_ASCII = {chr(code) for code in range(0x21, 0x7F)}
 CURRENCY_CHARACTERS = {*string.ascii_uppercase, *string.digits, *"._-"}
 
 Judge = Callable[[Any, int, bool], tuple[str, Any]]
-
-
-def is_id(text: str) -> bool:
-    return 1 <= len(text) <= ID_LENGTH_MAX and set(text) <= VISIBLE_ASCII
 
 
 def is_currency(text: str) -> bool:
@@ -111,6 +114,7 @@ def account_form_fault(a: Account) -> str:
             "code_invalid": not 0 <= a.code <= CODE_MAX,
             "reference_invalid": len(a.reference) > REFERENCE_LENGTH_MAX,
             "overdraft_limit_invalid": not 0 <= a.overdraft_limit <= (AMOUNT_MAX if is_limited else 0),
+            "metadata_invalid": not is_metadata(a.metadata),
         }
     )
 
@@ -139,28 +143,117 @@ def transfer_form_fault(t: Transfer) -> str:
             "amount_invalid": not has_target if t.amount is None else not 0 <= t.amount <= AMOUNT_MAX,
             "reference_invalid": len(t.reference) > REFERENCE_LENGTH_MAX,
             "code_invalid": not 0 <= t.code <= CODE_MAX,
+            "metadata_invalid": not is_metadata(t.metadata),
+            "maker_only_transfer_must_be_pending": t.flags & MAKER_ONLY and not t.flags & PENDING,
         }
     )
 
 
 class Twin:
-    """Answers as raftpay.ledger.Ledger does, with names for numbers. version: of all its commands."""
+    """Answers as raftpay.ledger.Ledger does, with names for numbers. version: of all its commands.
+
+    receipts: of the transactions of the last command. caller: of the request at hand.
+    """
 
     def __init__(self, version: int = COMMAND_VERSION) -> None:
         self.version = version
         self.books = Books()
         self.time = 0
+        self.receipts: list[Receipt] = []
+        self.caller = ""
 
     def apply(self, command: Command) -> list[tuple[int, list[str]]]:
         assert command.time > self.time
         self._expire(command.time)
-        answers, now = [], command.time
+        answers, now, self.receipts = [], command.time, []
         for request in command.requests:
-            names = [self._operate(request)] if isinstance(request, Operate) else self._batch(request, now)
+            self.caller = request.by if self.version >= 4 else ""
+            names = self._request(request, now)
             answers.append((now, names))
             now += len(names)
         self.time = max(command.time, now - 1)
         return answers
+
+    def _request(self, request: Request, now: int) -> list[str]:
+        if isinstance(request, Operate):
+            return [self._operate(request)]
+        if isinstance(request, UpdateAccount):
+            return [self._update(request)]
+        if isinstance(request, Act):
+            return [self._grant(request, now)]
+        if isinstance(request, CreateTransactions):
+            made = [transact(self, event, now + i) for i, event in enumerate(request.events)]
+            self.receipts += [receipt for _, receipt in made]
+            return [name for name, _ in made]
+        return self._batch(request, now)
+
+    def _update(self, update: UpdateAccount) -> str:
+        if update.account_id not in self.books.accounts:
+            return "account_not_found"
+        pairs = dict(self.books.metadata[update.account_id])
+        for key, value in update.metadata.items():
+            pairs.pop(key, None)
+            pairs |= {} if value is None else {key: value}
+        if not is_metadata(pairs):
+            return "metadata_invalid"
+        self.books.metadata[update.account_id] = pairs
+        return "done"
+
+    def _grant(self, act: Act, now: int) -> str:
+        """Gives or revokes access, which is recorded as a transfer between two accounts of the ledger's own."""
+        books, entry = self.books, act.change
+        assert isinstance(entry, Access)
+        known = books.access.get(entry.name)
+        if known is not None and (known == entry or known.role == entry.role == ""):
+            return "done"
+        if known is not None and entry.role:
+            return "name_taken"
+        books.access[entry.name] = structs.replace(entry, accounts=(known or entry).accounts)
+        opened_at = max(account.timestamp for account in books.accounts.values())
+        for id_ in (ACTS, "raftpay people"):
+            if id_ not in books.accounts:
+                self.keep(Account(id_, "XXX", flags=int(AccountFlag.CLOSED), timestamp=opened_at))
+        at = max([books.last_expiry_at, *(known.timestamp for known in books.transfers.values())])
+        said = f"{act.by} {act.what}"
+        self.keep(Transfer(f"act {now}", ACTS, "raftpay people", 0, reference=said, currency="XXX", timestamp=at))
+        return "done"
+
+    # Who asks.
+
+    def _prefix(self, name: str) -> str:
+        return self.books.access[name].accounts if name in self.books.access else ""
+
+    def _owns(self, account_id: str) -> bool:
+        prefix = self._prefix(self.caller)
+        return not prefix or (account_id.startswith(prefix) and " " not in account_id)
+
+    def sees(self, t: Transfer) -> bool:
+        return self._owns(t.debit_account) or self._owns(t.credit_account)
+
+    def _may_end(self, t: Transfer, hold: Transfer) -> bool:
+        maker = self.books.makers[hold.id]
+        is_revoked = maker in self.books.access and not self.books.access[maker].role
+        if hold.flags & MAKER_ONLY and maker != self.caller and not (is_revoked and t.flags & VOID):
+            return False
+        if not self._prefix(self.caller):
+            return True
+        if self._owns(hold.debit_account):
+            return not maker or self._prefix(maker) == self._prefix(self.caller)
+        return bool(maker) and not hold.flags & CLOSING
+
+    def _told(self, fault: str, t: Transfer) -> str:
+        """What a limited caller hears of a fault that is about another's account."""
+        target, credit = self.books.transfers.get(t.target_id), t.credit_account
+        if target is not None:
+            credit = target.debit_account if t.flags & REVERSAL else target.credit_account
+        if self._owns(credit):
+            return fault
+        hidden = ("credit_account_frozen", "credit_account_already_closed", "exceeds_debits")
+        if fault in (*hidden, "accounts_must_have_the_same_currency"):
+            return "credit_account_not_found"
+        return "exceeds_credits" if fault in OVERFLOWS else fault
+
+    # Changes.
 
     def _expire(self, now: int) -> None:
         pendings = self.books.open_pendings()
@@ -189,7 +282,7 @@ class Twin:
         return "done"
 
     def _batch(self, request: CreateAccounts | CreateTransfers, time: int) -> list[str]:
-        judge: Judge = self._account if isinstance(request, CreateAccounts) else self._transfer
+        judge: Judge = self._account if isinstance(request, CreateAccounts) else self.transfer
         imported = AccountFlag.IMPORTED if isinstance(request, CreateAccounts) else TransferFlag.IMPORTED
         is_import_batch = bool(request.events and request.events[0].flags & imported)
         timed = [(event, time + i, is_import_batch) for i, event in enumerate(request.events)]
@@ -212,22 +305,23 @@ class Twin:
             if name != "created":
                 self.books = before
                 if name in RECORDED or (name in OVERFLOWS and self.version > 1):
-                    self.books.failed[event[0].id] = True
+                    self.books.failed.setdefault(event[0].id, refusal(name) if self.version >= 4 else Receipt())
                 names = ["linked_event_failed"] * len(chain)
                 names[i] = name
                 if is_open:
                     names[-1] = "linked_event_chain_open"
                 return names
-            self._keep(stored)
+            self.keep(stored)
         return ["created"] * len(chain)
 
-    def _keep(self, stored: Account | Transfer) -> None:
+    def keep(self, stored: Account | Transfer) -> None:
         books = self.books
         if isinstance(stored, Account):
             books.accounts[stored.id] = stored
+            books.metadata[stored.id], books.openers[stored.id] = stored.metadata or {}, self.caller
             books.remember((stored.id,), stored.timestamp, "")
             return
-        books.transfers[stored.id] = stored
+        books.transfers[stored.id], books.makers[stored.id] = stored, self.caller
         if stored.flags & (POST | VOID):
             books.ended[stored.target_id] = "posted" if stored.flags & POST else "voided"
         books.remember((stored.debit_account, stored.credit_account), stored.timestamp, stored.id)
@@ -255,15 +349,15 @@ class Twin:
         for name in ("flags", "reference", "currency", "code", "overdraft_limit"):
             if getattr(a, name) != getattr(known, name):
                 return f"exists_with_different_{name}"
-        return "exists"
+        return "exists_with_different_metadata" if a.metadata and a.metadata != known.metadata else "exists"
 
     # What is asked of a transfer.
 
-    def _transfer(self, t: Transfer, time: int, is_import_batch: bool) -> tuple[str, Transfer | None]:
+    def transfer(self, t: Transfer, time: int, is_import_batch: bool) -> tuple[str, Transfer | None]:
         is_imported = bool(t.flags & TransferFlag.IMPORTED)
         fault = (
             batch_fault(t, time, is_imported=is_imported, is_import_batch=is_import_batch)
-            or ("reserved_flag" if t.flags >= TransferFlag.MAKER_ONLY else "")
+            or ("reserved_flag" if t.flags >= (2048 if self.version >= 4 else 1024) else "")
             or ("" if is_id(t.id) else "id_invalid")
             or self._same_transfer(t)
             or ("id_already_failed" if t.id in self.books.failed else "")
@@ -271,15 +365,24 @@ class Twin:
             or self._names_fault(t, time)
         )
         if fault:
-            return fault, None
+            return self._told(fault, t), None
         stored = self._filled_in(structs.replace(t, timestamp=t.timestamp or time))
         fault = self._import_fault(stored) or self._account_state_fault(stored) or self._room_fault(stored, time)
-        return (fault, None) if fault else ("created", stored)
+        return (self._told(fault, t), None) if fault else ("created", stored)
 
     def _same_transfer(self, t: Transfer) -> str:
-        known = self.books.transfers.get(t.id)
+        books, known = self.books, self.books.transfers.get(t.id)
+        if t.id in books.transactions:
+            is_seen = self._owns(books.transactions[t.id].receipt.legs[0].debit_account)
+            return "exists_with_different_flags" if is_seen else "exists_with_different_debit_account"
         if known is None:
             return ""
+        is_leg = t.id in books.transaction_of and self.sees(known)
+        return "exists_with_different_flags" if is_leg else self.compared(t, known)
+
+    def compared(self, t: Transfer, known: Transfer) -> str:
+        if not self.sees(known):
+            return "exists_with_different_debit_account"
         from_target = t.flags & (POST | VOID | REVERSAL)
         if t.flags & BALANCING:
             same_amount = t.amount is not None and known.amount <= t.amount
@@ -297,6 +400,7 @@ class Twin:
             "reference": known.reference == self._own_or_targets(t, "reference"),
             "currency": t.currency in ("", known.currency),
             "code": known.code == self._own_or_targets(t, "code"),
+            "metadata": not t.metadata or t.metadata == known.metadata,
         }
         return next((f"exists_with_different_{name}" for name, is_same in comparisons.items() if not is_same), "exists")
 
@@ -323,7 +427,7 @@ class Twin:
 
     def _pending_fault(self, t: Transfer, time: int) -> str:
         target = self.books.transfers.get(t.target_id)
-        if target is None:
+        if target is None or not self.sees(target):
             return "pending_transfer_not_found"
         if not target.flags & PENDING:
             return "pending_transfer_not_pending"
@@ -338,16 +442,20 @@ class Twin:
         if end in ("posted", "voided"):
             return f"pending_transfer_already_{end}"
         is_late = target.timeout_s and time >= expires_at(target, target.timestamp)
-        return "pending_transfer_expired" if end == "expired" or is_late else ""
+        if end == "expired" or is_late:
+            return "pending_transfer_expired"
+        return "" if self._may_end(t, target) else "target_not_permitted"
 
     def _reversal_fault(self, t: Transfer) -> str:
         target = self.books.transfers.get(t.target_id)
-        if target is None:
+        if target is None or not self.sees(target):
             return "reversed_transfer_not_found"
         if t.currency not in ("", target.currency):
             return "transfer_must_have_the_same_currency_as_accounts"
         if target.flags & (PENDING | VOID):
             return "reversed_transfer_not_posted"
+        if not self._owns(target.credit_account):
+            return "target_not_permitted"
         amount = target.amount if t.amount is None else t.amount
         is_more = amount + self.books.reversed_amount(target.id) > target.amount
         return "exceeds_reversible_amount" if is_more else ""
@@ -367,6 +475,7 @@ class Twin:
                 currency=target.currency,
                 reference=self._own_or_targets(t, "reference"),
                 code=self._own_or_targets(t, "code"),
+                metadata=t.metadata or target.metadata,
             )
         amount = t.amount
         if t.flags & TransferFlag.BALANCING_DEBIT:

@@ -4,10 +4,13 @@ Nothing is kept that can be found out: balances, what is reversed and what is cl
 transfers each time they are asked for. Written from the contract alone, without a look at raftpay's own code.
 """
 
+import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from raftpay.ledger import (
+    Access,
     Account,
     AccountFlag,
     AccountQuery,
@@ -15,6 +18,7 @@ from raftpay.ledger import (
     AccountsQuery,
     BalanceRecord,
     CurrencyTotals,
+    Receipt,
     Transfer,
     TransferFlag,
     TransferQuery,
@@ -32,6 +36,16 @@ CLOSED = int(AccountFlag.CLOSED)
 BALANCES = ("debits_pending", "debits_posted", "credits_pending", "credits_posted")
 
 
+def is_id(text: str) -> bool:
+    return 1 <= len(text) <= 64 and all("!" <= character <= "~" for character in text)
+
+
+def is_metadata(pairs: dict[str, str] | None) -> bool:
+    size = len(json.dumps(pairs, ensure_ascii=False, separators=(",", ":")).encode())
+    are_short = all(1 <= len(key) <= 40 and len(value) <= 255 for key, value in (pairs or {}).items())
+    return are_short and len(pairs or {}) <= 16 and size <= 8192
+
+
 def expires_at(transfer: Transfer, created_at: int) -> int:
     return created_at + transfer.timeout_s * SECOND
 
@@ -43,7 +57,13 @@ class Books:
     accounts: dict[str, Account] = field(default_factory=dict)
     transfers: dict[str, Transfer] = field(default_factory=dict)
     ended: dict[str, str] = field(default_factory=dict)  # pending transfer → posted, voided, expired
-    failed: dict[str, bool] = field(default_factory=dict)  # ids of transfers refused by a result of class state
+    failed: dict[str, Receipt] = field(default_factory=dict)  # spent id → why
+    transactions: dict[str, Any] = field(default_factory=dict)  # id → twin_transactions.Made
+    transaction_of: dict[str, str] = field(default_factory=dict)  # leg → its transaction
+    makers: dict[str, str] = field(default_factory=dict)  # transfer → caller
+    openers: dict[str, str] = field(default_factory=dict)  # account → caller
+    metadata: dict[str, dict[str, str]] = field(default_factory=dict)  # account → its current pairs
+    access: dict[str, Access] = field(default_factory=dict)
     frozen: dict[str, bool] = field(default_factory=dict)
     limits: dict[str, int] = field(default_factory=dict)  # as the operator set them
     history: list[tuple[str, BalanceRecord]] = field(default_factory=list)  # account → its balances since then
@@ -114,6 +134,8 @@ class Books:
             status=self.status(account_id),
             created_at=account.timestamp,
             **self.balances(account_id),
+            metadata=self.metadata[account_id],
+            by=self.openers[account_id],
         )
 
     def lookup_transfer(self, transfer_id: str) -> TransferRecord | None:
@@ -131,6 +153,9 @@ class Books:
             timeout_s=transfer.timeout_s,
             timestamp=transfer.timestamp,
             pending_status=self.ended.get(transfer_id, "pending") if transfer.flags & PENDING else "",
+            metadata=transfer.metadata or {},
+            by=self.makers[transfer_id],
+            transaction_id=self.transaction_of.get(transfer_id, ""),
         )
 
     def account_transfers(self, query: AccountQuery) -> list[TransferRecord]:
@@ -150,7 +175,7 @@ class Books:
 
     def balance_at(self, account_id: str, time: int) -> BalanceRecord | None:
         past = [record for account, record in self.history if account == account_id and record.timestamp <= time]
-        return past[-1] if past else None
+        return past[-1] if past and self.accounts[account_id].timestamp <= time else None
 
     def query_transfers(self, query: TransferQuery) -> list[TransferRecord]:
         found = [
@@ -159,6 +184,7 @@ class Books:
             if query.reference in (None, t.reference)
             and query.code in (None, t.code)
             and query.currency in (None, t.currency)
+            and (query.metadata or {}).items() <= (t.metadata or {}).items()
             and query.time_from <= t.timestamp <= query.time_to
         ]
         return found[::-1] if query.newest_first else found
@@ -170,6 +196,7 @@ class Books:
             if account.id.startswith(query.prefix)
             and query.currency in (None, account.currency)
             and query.status in (None, self.status(account.id))
+            and (query.metadata or {}).items() <= self.metadata[account.id].items()
         ]
 
     def trial_balance(self) -> list[CurrencyTotals]:

@@ -20,8 +20,10 @@ from raftpay.ledger import (
     AccountQuery,
     AccountsQuery,
     Act,
+    Condition,
     CreateTransferResult,
     OperatorAction,
+    Transaction,
     Transfer,
     TransferFlag,
 )
@@ -127,27 +129,128 @@ def test_a_void_that_races_the_operators_hold_never_releases_it(tmp_path: Path) 
     run_scenario(scenario)
 
 
-def test_a_token_of_the_previous_release_still_settles_the_holds_of_that_time(tmp_path: Path) -> None:
+def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refund(target: str) -> Transfer:
+        return Transfer(new_id(), "", "", 1, flags=F.REVERSAL, target_id=target)
+
     async def scenario() -> None:
+        monkeypatch.setattr("raftpay.node.node.COMMAND_VERSION", 3)
         async with with_shop(tmp_path) as ledger:
-            admin, token = ledger.admin, new_token("old")
-            # The log as that release wrote it: holds and a token, all without marks.
-            await admin.create_transfers([hold("old"), hold("old-2")])
+            admin, cluster, token = ledger.admin, ledger.cluster, new_token("old")
+            # The log as release 0.1 wrote it: holds and a token, all without marks.
+            incoming = Transfer("incoming", "a", TILL, 5, flags=F.PENDING)
+            await admin.create_transfers([hold("old"), hold("old-2"), incoming])
             await admin.create_account(Account("shop:shut", "EUR"))
             await admin.create_transfer(Transfer("shut", "shop:shut", "b", 0, flags=F.PENDING | F.CLOSING_DEBIT))
-            leader = await ledger.cluster.leader()
+            leader = await cluster.leader()
             grant = Act("operator", "add_access old payer shop:", Access("old", "payer", hash_of(token), "shop:"))
             await until(lambda: not leader.service.group_commit.in_flight_count)
-            await leader.raft.propose(build_command(leader.replica.ledger.time + 1, [check_act(grant)]))
+            await leader.raft.propose(build_command(leader.replica.ledger.time + 1, [check_act(grant)], version=3))
 
             async with await ledger.bearer(token) as old, await ledger.limited("new") as new:
                 await admin.create_transfer(hold("reserve"))
+                assert await results(new, hold("marked"), hold("marked-2"), settle("marked-2")) == [R.CREATED] * 3
+                monkeypatch.undo()
+                for name in list(cluster.nodes):
+                    for early in (
+                        new.create_transfer(refund("funds")),
+                        new.create_transfer(hold("early", F.MAKER_ONLY)),
+                        new.create_transaction(Transaction("early", [hold("")])),
+                        admin.create_account(Account("early", "EUR", metadata={"k": "v"})),
+                        admin.update_account("a", {"k": "v"}),
+                    ):
+                        with pytest.raises(Rejected, match="until every member of the cluster has command version 4"):
+                            await early
+                    await cluster.close_node(cluster.nodes[name])
+                    await cluster.start(name)
+                await until(lambda: all(node.raft.command_version == 4 for node in cluster.nodes.values()))
+
+                assert await results(new, settle("marked"), refund("funds")) == [R.CREATED] * 2
                 assert await results(old, settle("old", F.POST_PENDING)) == [R.CREATED]
                 assert await results(old, hold("own")) + await results(old, settle("own")) == [R.CREATED] * 2
                 reopening = Transfer("open", "shop:shut", "", None, flags=F.VOID_PENDING, target_id="shut")
-                for client, event in ((old, settle("reserve")), (old, reopening), (new, settle("old-2"))):
+                capture = Transfer("capture", "", "", None, flags=F.POST_PENDING, target_id="incoming")
+                for client, event in (
+                    (old, settle("reserve")),
+                    (old, reopening),
+                    (new, settle("old-2")),
+                    (new, capture),
+                ):
                     with pytest.raises(Rejected, match=NOT_THEIRS):
                         await client.create_transfer(event)
+                with pytest.raises(Rejected, match=NOT_THEIRS):
+                    await new.create_transaction(Transaction("whole", [settle("reserve")]))
+
+    run_scenario(scenario)
+
+
+def test_a_payee_captures_and_refunds_but_not_what_its_maker_keeps(tmp_path: Path) -> None:
+    def of(target: str, flags: int, amount: int | None = None) -> Transfer:
+        return Transfer(new_id(), "", "", amount, flags=flags, target_id=target)
+
+    async def scenario() -> None:
+        async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
+            admin = ledger.admin
+            async with await ledger.bearer(await admin.add_access("escrow", Role.PAYER)) as escrow:
+                kept = [Transfer(id_, "a", TILL, 70, flags=F.PENDING | F.MAKER_ONLY) for id_ in ("kept", "kept-2")]
+                await escrow.create_transfers([*kept, Transfer("card", "a", TILL, 50, flags=F.PENDING)])
+
+                capture = of("card", F.POST_PENDING, 40)
+                assert await results(shop, capture, of(capture.id, F.REVERSAL, 15)) == [R.CREATED] * 2
+                assert await results(shop, of(capture.id, F.REVERSAL, 26)) == [R.EXCEEDS_REVERSIBLE_AMOUNT]
+                await shop.create_transfer(Transfer("paid", TILL, "b", 5))
+                for event, why in ((of("kept", F.POST_PENDING), "MAKER_ONLY"), (of("paid", F.REVERSAL), "not paid to")):
+                    with pytest.raises(Rejected, match=why):
+                        await shop.create_transfer(event)
+                # The leader cannot see this target beforehand.
+                own = Transfer("own", TILL, "b", 5)
+                assert await results(shop, own, of("own", F.REVERSAL)) == [R.CREATED, R.TARGET_NOT_PERMITTED]
+                assert await results(admin, of("kept", F.VOID_PENDING)) == [R.TARGET_NOT_PERMITTED]
+                assert await results(escrow, of("kept", F.POST_PENDING)) == [R.CREATED]
+
+            await admin.remove_access("escrow")
+            orphaned = await results(admin, of("kept-2", F.POST_PENDING), of("kept-2", F.VOID_PENDING))
+            assert orphaned == [R.TARGET_NOT_PERMITTED, R.CREATED]
+            (till,) = await shop.lookup_accounts([TILL])
+            assert till is not None
+            assert (till.balance, till.credits_pending) == (1000 + 40 - 15 - 10 + 70, 0)
+
+    run_scenario(scenario)
+
+
+def test_a_transaction_of_a_limited_token_tells_only_its_own_balances_and_reasons(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
+            admin = ledger.admin
+            await admin.create_account(Account("ice", "EUR"))
+            await admin.operate(OperatorAction.FREEZE, "ice")
+            payout = Transaction("payout", [Transfer("", TILL, "a", 5), Transfer("", TILL, "b", 7)])
+            frozen = Transaction("frozen", [Transfer("", TILL, "a", 5), Transfer("", TILL, "ice", 7)])
+            theirs = Transaction("theirs", frozen.legs)
+            await admin.create_transaction(theirs)
+
+            first = await shop.create_transactions([payout, frozen])
+            await ledger.cluster.close_node(await ledger.cluster.leader())
+            again = await shop.create_transactions([payout, frozen, theirs])
+
+            assert [one.result for one in again] == [R.EXISTS, R.ID_ALREADY_FAILED, R.ID_ALREADY_FAILED]
+            for made, refused in (first, again[:2]):
+                assert ([leg.amount for leg in made.legs], made.timestamp) == ([5, 7], first[0].timestamp)
+                assert {id_: after.balance for id_, after in made.balances.items()} == {TILL: 988}
+                assert (refused.reason or refused.result, refused.leg) == (R.CREDIT_ACCOUNT_NOT_FOUND, 1)
+            assert again[2].reason is None
+            assert (await admin.create_transaction(theirs)).reason is R.CREDIT_ACCOUNT_FROZEN
+            for prying in (
+                Transaction("t", [Transfer("", "a", TILL, 1)]),
+                Transaction("t", payout.legs, [Condition("a", 0)]),
+            ):
+                with pytest.raises(Rejected, match="uses 'a'"):
+                    await shop.create_transaction(prying)
+            with pytest.raises(Rejected, match="uses 'a'"):
+                await shop.update_account("a", {"k": "v"})
+            assert (await shop.reverse_transaction("back", "payout")).result is R.TARGET_NOT_PERMITTED
 
     run_scenario(scenario)
 

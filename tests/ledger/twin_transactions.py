@@ -1,0 +1,124 @@
+"""The twin's rules for transactions, written from docs/guides/transactions.md. twin.py has those for a single leg."""
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from msgspec import structs
+
+from raftpay.ledger import AccountBalances, CreateTransferResult, MovedLeg, Receipt, Transaction, Transfer, TransferFlag
+from tests.ledger.twin_books import is_id, is_metadata
+
+if TYPE_CHECKING:
+    from tests.ledger.twin import Twin
+
+LINKED, IMPORTED = int(TransferFlag.LINKED), int(TransferFlag.IMPORTED)
+
+
+@dataclass(frozen=True)
+class Made:
+    """A transaction that took effect, as it was sent."""
+
+    sent: Transaction
+    receipt: Receipt
+
+
+def refusal(name: str, **place: int) -> Receipt:
+    return Receipt(reason=CreateTransferResult[name.upper()], **place)
+
+
+def transact(twin: "Twin", t: Transaction, time: int) -> tuple[str, Receipt]:
+    """The result and the receipt."""
+    books = twin.books
+    if not is_id(t.id):
+        return "id_invalid", refusal("id_invalid")
+    if t.id in books.transfers:
+        return "id_belongs_to_a_transfer", refusal("id_belongs_to_a_transfer")
+    if t.id in books.transactions:
+        name = _compared(twin, t, books.transactions[t.id])
+        return name, books.transactions[t.id].receipt if name == "exists" else refusal(name)
+    if t.id in books.failed:
+        return "id_already_failed", books.failed[t.id]
+    before = books.copy()
+    receipt = _form_refusal(t) or _attempt(twin, t, time)
+    if receipt.reason:
+        twin.books = before
+        before.failed[t.id] = receipt
+    else:
+        books.transactions[t.id] = Made(t, receipt)
+    return CreateTransferResult(receipt.reason).wire_name, receipt
+
+
+def _form_refusal(t: Transaction) -> Receipt | None:
+    if not is_metadata(t.metadata):
+        return refusal("metadata_invalid")
+    if not (1 <= len(t.legs) <= 256 if not t.reverses else not t.legs):
+        return refusal("legs_invalid")
+    for i, leg in enumerate(t.legs):
+        if leg.flags & (LINKED | IMPORTED):
+            return refusal("legs_invalid", leg=i)
+        if leg.timestamp:
+            return refusal("timestamp_must_be_zero", leg=i)
+    for i, condition in enumerate(t.conditions):
+        low, high = condition.balance_min, condition.balance_max
+        is_empty = (low, high) == (None, None) or (low is not None and high is not None and low > high)
+        if i >= 16 or not is_id(condition.account_id) or is_empty:
+            return refusal("condition_invalid", condition=i)
+    return None
+
+
+def _as_entered(t: Transaction, legs: list[Transfer], i: int) -> Transfer:
+    flags = legs[i].flags | (LINKED if i + 1 < len(legs) else 0)
+    metadata = {**(t.metadata or {}), **(legs[i].metadata or {})}
+    return structs.replace(legs[i], id=legs[i].id or f"{t.id}/{i}", flags=flags, metadata=metadata)
+
+
+def _attempt(twin: "Twin", t: Transaction, time: int) -> Receipt:
+    books, legs = twin.books, list(t.legs)
+    if t.reverses:
+        undone = books.transactions[t.reverses].receipt.legs if t.reverses in books.transactions else ()
+        if not any(twin.sees(books.transfers[leg.id]) for leg in undone):
+            return refusal("reversed_transaction_not_found")
+        for leg in undone[::-1]:
+            is_hold = books.transfers[leg.id].flags & TransferFlag.PENDING
+            kind = TransferFlag.VOID_PENDING if is_hold else TransferFlag.REVERSAL
+            legs.append(Transfer("", "", "", None, flags=int(kind), target_id=leg.id))
+    moved = []
+    for i in range(len(legs)):
+        leg = _as_entered(t, legs, i)
+        if leg.id in (t.id, *books.transfers, *books.transactions, *books.failed):
+            return refusal("leg_id_taken", leg=i)
+        name, stored = twin.transfer(leg, time, False)
+        if stored is None:
+            return refusal(name, leg=i)
+        twin.keep(stored)
+        books.transaction_of[leg.id] = t.id
+        moved.append(MovedLeg(leg.id, stored.debit_account, stored.credit_account, stored.amount))
+    for i, condition in enumerate(t.conditions):
+        if condition.account_id not in books.accounts:
+            return refusal("condition_account_not_found", condition=i)
+        now = books.balances(condition.account_id)
+        balance = now["credits_posted"] - now["debits_posted"]
+        ends = (
+            [balance - now["debits_pending"], balance + now["credits_pending"]] if condition.with_holds else [balance]
+        )
+        low, high = condition.balance_min, condition.balance_max
+        if any((low is not None and end < low) or (high is not None and end > high) for end in ends):
+            return refusal("condition_not_met", condition=i)
+    accounts = dict.fromkeys(account for leg in moved for account in (leg.debit_account, leg.credit_account))
+    return Receipt(time, tuple(moved), tuple(AccountBalances(id_, **books.balances(id_)) for id_ in accounts))
+
+
+def _compared(twin: "Twin", t: Transaction, made: Made) -> str:
+    if t.reverses != made.sent.reverses or len(t.legs) != len(made.sent.legs):
+        return "exists_with_different_legs"
+    names = set()
+    for i, sent in enumerate(t.legs):
+        leg = _as_entered(structs.replace(t, metadata=sent.metadata and made.sent.metadata), t.legs, i)
+        is_in_place = leg.id == made.receipt.legs[i].id and not sent.flags & LINKED and not sent.timestamp
+        names.add(twin.compared(leg, twin.books.transfers[leg.id]) if is_in_place else "another leg")
+    if names - {"exists", "exists_with_different_metadata"}:
+        return "exists_with_different_legs"
+    if t.conditions != made.sent.conditions:
+        return "exists_with_different_conditions"
+    is_other = "exists_with_different_metadata" in names or (t.metadata and t.metadata != made.sent.metadata)
+    return "exists_with_different_metadata" if is_other else "exists"
