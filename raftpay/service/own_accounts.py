@@ -35,6 +35,11 @@ from raftpay.service.requests import CheckedRequest
 _batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | CreateTransactions).decode
 # The ids that `raftpay pay` makes (payments/register.py, ids.py). They are predictable, and taking one blocks a file.
 _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
+# The ids of an ISO 20022 message name the account whose owner alone may use them (payments/iso20022/booking.py). That
+# owner may also record the message in the register of `raftpay pay`, by transfers that move nothing.
+_OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
+_FILES, _RUNS = "raftpay:files", "raftpay:runs"
+_REGISTER: Final = (Account(_FILES, "XXX"), Account(_RUNS, "XXX"))
 _SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
 _TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
 _IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
@@ -74,6 +79,11 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
 def _used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
     """The accounts of a post, void or reversal are those of its target: see ledger/permissions.py."""
     for event in events:
+        if message := _OF_MESSAGE.fullmatch(event.id):
+            yield message[1]
+            is_plain = event.flags in (0, TransferFlag.LINKED)
+            if is_plain and (event.debit_account, event.credit_account, event.amount) == (_FILES, _RUNS, 0):
+                continue
         if not event.flags & _TARGETED:
             yield event.debit_account
         # The amount of a balancing transfer tells the balance, the result of an import when the account was opened.
@@ -83,13 +93,15 @@ def _used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
 
 def _used_by_transactions(request: CreateTransactions) -> Iterator[str]:
     for event in request.events:
+        if message := _OF_MESSAGE.fullmatch(event.id):
+            yield message[1]
         yield from _used_by_transfers(event.legs)
         yield from (condition.account_id for condition in event.conditions)
 
 
 # The accounts that a request uses. Operations that are missing here concern all accounts.
 _USED: Final[dict[Operation[Any, Any], Callable[[Any], Iterable[str]]]] = {  # Any: each row has types of its own
-    Operations.create_accounts: lambda request: (event.id for event in request.events),
+    Operations.create_accounts: lambda request: (event.id for event in request.events if event not in _REGISTER),
     Operations.create_transfers: lambda request: _used_by_transfers(request.events),
     Operations.create_transactions: _used_by_transactions,
     Operations.update_account: lambda request: [request.account_id],
@@ -119,6 +131,8 @@ def only_theirs(reply: object, prefix: str) -> object:
 
 
 def _concerns(transfer: TransferRecord, prefix: str) -> bool:
+    if transfer.debit_account == _FILES and (message := _OF_MESSAGE.fullmatch(transfer.id)):
+        return is_theirs(message[1], prefix)
     return is_theirs(transfer.debit_account, prefix) or is_theirs(transfer.credit_account, prefix)
 
 
@@ -137,7 +151,7 @@ def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -
         used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
         return f"{operation.name} {used}"
     if operation is Operations.create_accounts:
-        return _complaint_about_limits(request.events)
+        return _complaint_about_limits(event for event in request.events if event not in _REGISTER)
     if operation is Operations.create_transfers:
         return next(filter(None, map(_complaint_about_transfer, request.events)), "")
     if operation is Operations.create_transactions:
