@@ -84,6 +84,7 @@ sanitize: .venv
 # Fresh stories of a payer who follows what `raftpay pay` tells him.
 judge: .venv
 	$(BIN)/python -m tests.payments.pay_judge --for $(SOAK_SECONDS)
+	$(BIN)/python -m tests.payments.iso20022.message_story --for $(SOAK_SECONDS)
 
 # Real processes under faults for so long, and after that some minutes of kills at each step of what changes the disk, and of upkeep. As root all kinds of faults.
 faults: .venv

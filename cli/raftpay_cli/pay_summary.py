@@ -109,6 +109,8 @@ def _since(summary: Summary) -> str:
 def _again(summary: Summary) -> str:
     """What to do if the payments were meant to be made again. It must be true even for people who read no further."""
     how = "give them new ids" if summary.has_ids else "--run NAME pays all of them, under a name that says which"
+    if summary.is_message:
+        how = "send them with a new MsgId and new ids"
     return f"Only if these are new payments that happen to be the same, such as next month's: {how}."
 
 

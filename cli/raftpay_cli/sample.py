@@ -19,8 +19,9 @@ _DEFAULT = SampleOptions()
 @click.option("--payments", type=int, default=_DEFAULT.payments, show_default=True, help="How many payments.")
 @click.option("--seed", type=int, default=_DEFAULT.seed, show_default=True, help="The same seed gives the same files.")
 @click.option("--flawed", type=int, default=0, show_default=True, help="How many payments should be refused.")
+@click.option("--iso", is_flag=True, help="Write the payments as payments.xml, an ISO 20022 pain.001 message.")
 @pass_settings
-def sample(settings: Settings, folder: Path, accounts: int, payments: int, seed: int, flawed: int) -> int:
+def sample(settings: Settings, folder: Path, accounts: int, payments: int, seed: int, flawed: int, iso: bool) -> int:
     """Create FOLDER/accounts.csv and FOLDER/payments.csv: salaries, rents, card payments and refunds in four
     currencies.
 
@@ -29,7 +30,7 @@ def sample(settings: Settings, folder: Path, accounts: int, payments: int, seed:
     raftpay account load town/accounts.csv
     raftpay pay town/payments.csv --workers 2
     """
-    written = write_sample(folder, SampleOptions(accounts=accounts, payments=payments, seed=seed, flawed=flawed))
+    written = write_sample(folder, SampleOptions(accounts, payments, seed, flawed, is_iso=iso))
     settings.settle(f"The files are in {folder}.")
     value = {"accounts": str(written.accounts), "payments": str(written.payments), "seed": seed}
     emit(

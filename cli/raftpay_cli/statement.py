@@ -3,7 +3,10 @@
 Printed while it is read, a page at a time, so that no table has to be measured or kept in memory.
 """
 
+import io
 import sys
+from collections.abc import Iterator
+from itertools import takewhile
 from typing import Any, Final
 
 import click
@@ -11,12 +14,14 @@ import msgspec
 
 from raftpay.ledger.records import BalanceRecord
 from raftpay.ledger.types import TIME_MAX, TransferFlag
-from raftpay.ops.statement import Line, Period, Statement, posted
+from raftpay.ops.statement import Line, Period, Statement, camt_entries, camt_head, posted
 from raftpay.payments import money
+from raftpay.payments.iso20022 import camt
+from raftpay.payments.iso20022.values import END_TO_END_ID, time_text
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, record_value
-from raftpay_cli.output import json_text, second
+from raftpay_cli.output import emit_csv, json_text, second
 from raftpay_cli.periods import period, period_options
 from raftpay_cli.root import complain
 from raftpay_cli.settings import Settings
@@ -26,13 +31,26 @@ from raftpay_cli.streams import printable, problem_with
 _NUMBER: Final = 15
 _TIME, _ID, _ACCOUNT, _KIND, _CODE = 19, 36, 20, 8, 5
 _KINDS: Final = {TransferFlag.POST_PENDING: "post", TransferFlag.REVERSAL: "reversal"}
+# From id to reference they are those of a file for `raftpay pay`.
+_COLUMNS: Final = (
+    *("time", "id", "debit_account", "credit_account", "amount", "currency", "code", "reference"),
+    *("kind", "change", "balance", END_TO_END_ID, "metadata"),
+)
 
 
 @click.command(cls=Command)
 @click.argument("account_id", metavar="ACCOUNT")
 @period_options
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["text", "csv", "camt.053"], case_sensitive=False),
+    default="text",
+    show_default=True,
+    help="csv has a row for each transfer, with the signed change and the balance after it. camt.053 is ISO 20022.",
+)
 @pass_settings
-def statement(settings: Settings, account_id: str, begin: str | None, end: str | None) -> int:
+def statement(settings: Settings, account_id: str, begin: str | None, end: str | None, form: str) -> int:
     """Print a statement of ACCOUNT: opening balance, each transfer that moved money, totals, closing balance.
 
     --from 2026-01-01 --to 2026-01-31 is January. Without --from it begins with the account, without --to it ends with
@@ -42,6 +60,8 @@ def statement(settings: Settings, account_id: str, begin: str | None, end: str |
     It is printed while it is read. If the lines do not add up to the closing balance, it is printed all the same, and
     the exit code is 1. After any other failure the printed statement is incomplete.
     """
+    if settings.is_json and form != "text":
+        raise click.UsageError(f"--json and --format {form} cannot be combined")
     asked = period(begin, end)
     with open_client(settings) as client:
         account = client.lookup_accounts([account_id])[0]
@@ -50,8 +70,12 @@ def statement(settings: Settings, account_id: str, begin: str | None, end: str |
         found = Statement(client, account, asked)
         if settings.is_json:
             _write_json(found, asked)
-        else:
+        elif form == "text":
             _write_text(found, asked)
+        elif form == "csv":
+            emit_csv(_COLUMNS, (_cells(line) for lines in _wanted_pages(found) for line in lines))
+        else:
+            _write_camt(found)
     if problem_with(sys.stdout) is None and (complaint := _complaint(found)):
         complain(complaint)
         return ExitCode.REFUSED
@@ -68,6 +92,38 @@ def _complaint(found: Statement) -> str:
         f"{debits} minor units of debits and {credits_} of credits, expected 0. If transfers with past dates were "
         "imported just now, run it again; otherwise the ledger is corrupt: run `raftpay check --deep`"
     )
+
+
+# ---- files
+
+
+def _wanted_pages(found: Statement) -> Iterator[list[Line]]:
+    """Ends early if nobody reads them."""
+    return takewhile(lambda _: problem_with(sys.stdout) is None, found.pages())
+
+
+def _write_camt(found: Statement) -> None:
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")
+    _write(camt_head(found))
+    for lines in _wanted_pages(found):
+        _write(camt_entries(lines))
+    _write(camt.TAIL)
+
+
+def _cells(line: Line) -> tuple[object, ...]:
+    transfer, currency = line.transfer, line.transfer.currency
+    change = -transfer.amount if line.is_debit else transfer.amount
+    return (
+        *(time_text(transfer.timestamp), transfer.id, transfer.debit_account, transfer.credit_account),
+        *(money.format(transfer.amount, currency), currency, transfer.code, transfer.reference, _kind(transfer.flags)),
+        *(money.format(change, currency), money.format(line.balance, currency)),
+        *(transfer.metadata.get(END_TO_END_ID, ""), _pairs(transfer.metadata)),
+    )
+
+
+def _pairs(metadata: dict[str, str]) -> str:
+    return msgspec.json.encode(metadata).decode() if metadata else ""
 
 
 # ---- JSON
@@ -141,7 +197,8 @@ def _line_text(line: Line, currency: str) -> str:
     amount = money.format(transfer.amount, currency)
     numbers = (amount if line.is_debit else "", "" if line.is_debit else amount, money.format(line.balance, currency))
     kind, code = _kind(transfer.flags), str(transfer.code)
-    words = _words(transfer.id, line.counterparty, kind, code, printable(transfer.reference))
+    text = "  ".join(filter(None, (transfer.reference, _pairs(transfer.metadata))))
+    words = _words(transfer.id, line.counterparty, kind, code, printable(text))
     return _row(second(transfer.timestamp), numbers, words)
 
 

@@ -6,13 +6,15 @@ there are. This module also checks that the lines lead from the opening to the c
 and amounts separately.
 """
 
-from collections.abc import Iterator, Sequence
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, Self
 
-from msgspec import structs
-
+from raftpay.client import AsyncClient
+from raftpay.errors import QueryError
 from raftpay.ledger import TIME_MAX, AccountQuery, AccountRecord, BalanceRecord, Page, TransferFlag, TransferRecord
+from raftpay.payments.iso20022 import camt
 
 # Transfers per request: what the reader keeps in memory, and a few milliseconds of a node's event loop.
 PAGE_TRANSFERS: Final = 250
@@ -51,39 +53,29 @@ class Line:
         return self.transfer.credit_account if self.is_debit else self.transfer.debit_account
 
 
-class Statement:
-    """One statement, to be read once.
+class Reading:
+    """What is known of a statement while it is read. It does no I/O.
 
     opening, closing: from the books. debits, credits, line_count: of the lines read so far.
     """
 
-    def __init__(self, books: Books, account: AccountRecord, period: Period) -> None:
-        self._books = books
-        self.account = account
-        self.closing = books.balance_at(account.id, period.last) or _NOTHING_YET
-        self.opening = self._opening(period.first)
-        # Nothing after the last change included in the closing balance belongs to the statement.
-        self._query = AccountQuery(
-            account.id, time_from=period.first, time_to=self.closing.timestamp, limit=PAGE_TRANSFERS
-        )
+    def __init__(
+        self, account: AccountRecord, period: Period, *, opening: BalanceRecord | None, closing: BalanceRecord | None
+    ) -> None:
+        """The closing balance must be read first."""
+        self.account, self.period = account, period
+        self.closing = closing or _NOTHING_YET
+        # If nothing was booked in the period, the opening balance may include changes after the closing balance.
+        self.opening = self.closing if self.closing.timestamp < period.first else opening or _NOTHING_YET
         self.debits = self.credits = self.line_count = 0
 
-    def _opening(self, first: int) -> BalanceRecord:
-        if self.closing.timestamp < first:
-            # Nothing was booked in the period. A new query might include changes after the closing balance.
-            return self.closing
-        return (self._books.balance_at(self.account.id, first - 1) if first else None) or _NOTHING_YET
+    def _query(self, cursor: str) -> AccountQuery:
+        # Nothing after the last change included in the closing balance belongs to the statement.
+        first, last = self.period.first, self.closing.timestamp
+        return AccountQuery(self.account.id, time_from=first, time_to=last, limit=PAGE_TRANSFERS, cursor=cursor)
 
-    def pages(self) -> Iterator[list[Line]]:
-        """The lines, oldest first. Each page is requested when the one before is done."""
-        cursor = ""
-        while True:
-            page = self._books.account_transfers(structs.replace(self._query, cursor=cursor))
-            if lines := [self._line(transfer) for transfer in page.items if not transfer.flags & _MOVES_NOTHING]:
-                yield lines
-            cursor = page.cursor
-            if not cursor:
-                return
+    def _lines(self, page: Page[TransferRecord]) -> list[Line]:
+        return [self._line(transfer) for transfer in page.items if not transfer.flags & _MOVES_NOTHING]
 
     def _line(self, transfer: TransferRecord) -> Line:
         is_debit = transfer.debit_account == self.account.id
@@ -101,6 +93,79 @@ class Statement:
         debits = self.opening.debits_posted + self.debits - self.closing.debits_posted
         credits_ = self.opening.credits_posted + self.credits - self.closing.credits_posted
         return debits, credits_
+
+
+class Statement(Reading):
+    """One statement, to be read once."""
+
+    def __init__(self, books: Books, account: AccountRecord, period: Period) -> None:
+        closing = books.balance_at(account.id, period.last)
+        opening = books.balance_at(account.id, period.first - 1) if period.first else None
+        super().__init__(account, period, opening=opening, closing=closing)
+        self._books = books
+
+    def pages(self) -> Iterator[list[Line]]:
+        """The lines, oldest first. Each page is requested when the one before is done."""
+        cursor = ""
+        while True:
+            page = self._books.account_transfers(self._query(cursor))
+            if lines := self._lines(page):
+                yield lines
+            if not (cursor := page.cursor):
+                return
+
+
+class AsyncStatement(Reading):
+    """The same for asyncio. Make one with `open`."""
+
+    _client: AsyncClient
+
+    @classmethod
+    async def open(cls, client: AsyncClient, account: AccountRecord, period: Period) -> Self:
+        closing = await client.balance_at(account.id, period.last)
+        opening = await client.balance_at(account.id, period.first - 1) if period.first else None
+        found = cls(account, period, opening=opening, closing=closing)
+        found._client = client
+        return found
+
+    async def pages(self) -> AsyncIterator[list[Line]]:
+        """As `Statement.pages`."""
+        cursor = ""
+        while True:
+            page = await self._client.account_transfers(self._query(cursor))
+            if lines := self._lines(page):
+                yield lines
+            if not (cursor := page.cursor):
+                return
+
+
+async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -> AsyncIterator[bytes]:
+    """A statement as camt.053.001.08 in UTF-8, a page at a time.
+
+    Raises ConfigError if ISO 20022 cannot express the currency (before the first piece) or an amount. After any error,
+    and if the lines do not lead to the closing balance, the document has no end, so that no reader takes it as whole.
+    """
+    found = await AsyncStatement.open(client, account, period)
+    yield camt_head(found).encode()
+    async for lines in found.pages():
+        yield camt_entries(lines).encode()
+    if found.difference() != (0, 0):
+        raise QueryError(f"the statement of {account.id} does not add up: ask again, then run `raftpay check --deep`")
+    yield camt.TAIL.encode()
+
+
+def camt_head(found: Reading) -> str:
+    """An open period runs from the opening of the account, and until now."""
+    account, period, now_ns = found.account, found.period, time.time_ns()
+    last = min(period.last, max(now_ns, found.closing.timestamp))
+    opening = (min(period.first or account.created_at, last), posted(found.opening))
+    return camt.head(
+        account.id, account.currency, opening=opening, closing=(last, posted(found.closing)), now_ns=now_ns
+    )
+
+
+def camt_entries(lines: list[Line]) -> str:
+    return "".join(camt.entry(line.transfer, is_debit=line.is_debit) for line in lines)
 
 
 def posted(balances: BalanceRecord) -> int:

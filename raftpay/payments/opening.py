@@ -21,10 +21,11 @@ from raftpay.payments.adopting import Adoption, Read, Trace
 from raftpay.payments.choice import Choice, Version, choose
 from raftpay.payments.derived import DerivedIds, content_of
 from raftpay.payments.earlier import Difference, Earlier, Marks
-from raftpay.payments.formats.source import DuplicateError, Source
+from raftpay.payments.formats.source import Source
 from raftpay.payments.forms import AccountForm, Form, MakeId, PaidId, PaymentForm
 from raftpay.payments.identity import Fingerprint, Original
 from raftpay.payments.ids import SeenIds
+from raftpay.payments.iso20022.source import MessageSource
 from raftpay.payments.kept import Checked, Copy, copy_file
 from raftpay.payments.lines import Batch, Line
 from raftpay.payments.options import Noun, PayOptions
@@ -83,7 +84,20 @@ async def open_file(source: Source, client: AsyncClient, on_notice: Callable[[st
     """
     if source.options.noun is Noun.ACCOUNTS:
         return Opened(await _check(source, form_of(source.options)), source.copy.size)
+    if isinstance(source, MessageSource):
+        return await _open_message(source, client)
     return await _Payments(source, client, on_notice).open()
+
+
+async def _open_message(source: MessageSource, client: AsyncClient) -> Opened:
+    """A message has no other versions, and a record of its own instead of a run."""
+    checked = await _check(source, form_of(source.options))
+    try:
+        await source.begin(client)
+    except BaseException:
+        checked.close()
+        raise
+    return Opened(checked, source.copy.size, is_resumed=not source.record.is_new)
 
 
 async def _check(source: Source, form: Form) -> Checked:
@@ -186,8 +200,6 @@ class _Payments:
         """None if a run was adopted, or another command was first to start something else: then choose again."""
         self._history = await self._register.runs()
         found = choose(self._history, self._version, run_name=self._run_name)
-        if self._source.is_message:
-            return await self._open_message(found)
         if await self._adopts_twin(found.run):
             return None
         is_resumed = found.run.begun_at > 0
@@ -206,23 +218,6 @@ class _Payments:
                 self._check_answer(earlier, difference)
         since = (earlier[0] if earlier else run).since if run.has_ids else 0
         return Opened(self._checked[-1], self._source.copy.size, run, since, is_resumed)
-
-    async def _open_message(self, found: Choice) -> Opened | None:
-        """A message has one run, whatever the options say. None: as for `_try_open`."""
-        if self._options.run or self._options.rest:
-            raise ConfigError("--run and --rest are for tables: a message with new payments needs a new message id")
-        if found.earlier:
-            raise DuplicateError(
-                f"{self._version.name} was started at {moment(found.earlier[0].begun_at)} with other payments. Nothing "
-                "was sent. Send that message unchanged to learn what it paid. Only payments that it did not make "
-                "belong in a message with a new id"
-            )
-        if found.run.is_over:
-            return Opened(Checked(Noun.PAYMENTS, self._options.report_path.parent), 0, found.run)
-        checked = await self._lines(found.run)
-        is_resumed = found.run.begun_at > 0
-        run = found.run if is_resumed else await self._register.begin(found.run)
-        return None if run is None else Opened(checked, self._source.copy.size, run, 0, is_resumed)
 
     async def _begin(self, choice: Choice) -> Choice | None:
         """Check everything, and record that the run begins. None: as for `_try_open`."""

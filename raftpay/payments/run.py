@@ -8,7 +8,7 @@ import asyncio
 import signal
 import subprocess
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
 from typing import Final
@@ -18,15 +18,17 @@ from raftpay.errors import ClientError, ConfigError, OutcomeUnknown
 from raftpay.ledger import Transfer, TransferFlag
 from raftpay.payments.crew import TROUBLE_TOLD_EVERY_S, Crew, CrewOptions, Ending
 from raftpay.payments.formats import source_of
-from raftpay.payments.formats.source import PAID, Results, Source
+from raftpay.payments.formats.source import Source
 from raftpay.payments.ids import SeenIds
+from raftpay.payments.iso20022 import status
+from raftpay.payments.iso20022.source import MessageSource
 from raftpay.payments.lines import Batch, Rejection
 from raftpay.payments.opening import Opened, copy_of, form_of, open_file, refuse_repeated
 from raftpay.payments.options import Noun, PayOptions
-from raftpay.payments.register import Register, Run, after_loss, is_restored
+from raftpay.payments.register import Register, after_loss, is_restored
 from raftpay.payments.report import Report
 from raftpay.payments.summary import Acknowledgement, Summary
-from raftpay.payments.teller import Start
+from raftpay.payments.teller import MESSAGE, Start
 
 _PENDING: Final = int(TransferFlag.PENDING)
 
@@ -101,6 +103,21 @@ def _interrupts_put_off() -> Iterator[None]:
         signal.raise_signal(signal.SIGINT)
 
 
+async def _finish(recording: Awaitable[None]) -> None:
+    """recording: tells the register that every line was answered."""
+    try:
+        await recording
+    except ClientError as error:
+        # If the books were restored meanwhile, they may lack payments that were answered before. Only this client has
+        # been there from the beginning to notice: a worker that replaced another knows no other books.
+        if is_restored(error):
+            raise after_loss(error.args[0]) from error
+        raise OutcomeUnknown(
+            f"every line was answered, but the ledger does not confirm that this file is done: {error.args[0]}. "
+            "Run the same command again: what is missing is paid, and nothing twice"
+        ) from error
+
+
 class PayRun:
     """One file on its way into the ledger.
 
@@ -127,7 +144,7 @@ class PayRun:
         self._report = Report(options.report_path)
         self.summary = Summary()
         # Only for a message, which is answered line by line.
-        self._results: Results | None = None
+        self._message: MessageSource | None = None
         # Answered batches waiting for earlier ones, so that the report is in the order of the file.
         self._unordered: dict[int, tuple[Batch, list[Rejection]]] = {}
         self._next_number = 1
@@ -162,25 +179,17 @@ class PayRun:
         with copy_of(self._options) as copy:
             source = source_of(copy, self._options)
             self.summary.understood = source.understood
-            if source.is_message:
+            if isinstance(source, MessageSource):
                 await self._pay_message(source)
             else:
                 await self._open_and_pay(source)
         return self.summary
 
-    async def _pay_message(self, source: Source) -> None:
-        self._results = Results(source.lines)
-        try:
+    async def _pay_message(self, source: MessageSource) -> None:
+        """However the run ends, the answer says what is known."""
+        self._message = source
+        with source.answering(self.summary, self._on_notice):
             await self._open_and_pay(source)
-        except ConfigError as error:
-            self.summary.answer = source.refuse(error)
-            raise
-        except OutcomeUnknown:
-            # The ledger may have been restored, and have lost what it confirmed.
-            self.summary.answer = source.answer(Results(source.lines))
-            raise
-        is_paid = self.summary.ending == "done_before"
-        self.summary.answer = source.answer(Results(source.lines, PAID) if is_paid else self._results)
 
     async def _open_and_pay(self, source: Source) -> None:
         options = self._options
@@ -220,6 +229,9 @@ class PayRun:
                 return
         self._size = opened.size
         await self._work(opened)
+        if self._message is not None:
+            await self._end_message(self._message, client)
+            return
         if run is not None:
             # Lines that merely exist may have been paid by this very run, if a reply was lost. Those of a run that was
             # through before were not, unless refused or malformed ones have become payable since.
@@ -228,9 +240,20 @@ class PayRun:
             if summary.ending == "done" and summary.is_repeat and not (summary.rejected or is_lenient):
                 summary.ending = "done_before"
         if run is not None and summary.ending == "done":
-            await self._finish(Register(client, content=run.content, name=run.file), run)
+            register = Register(client, content=run.content, name=run.file)
+            await _finish(register.finish(run, has_refused=summary.rejected > 0, has_pending=summary.has_pending))
         elif summary.ending == "done" and summary.workers_replaced:
             await self._check_accounts(opened, client)
+
+    async def _end_message(self, message: MessageSource, client: AsyncClient) -> None:
+        summary = self.summary
+        summary.file, summary.is_message = f"MsgId {message.message.id}", True
+        summary.begun_at, summary.done_at, _ = message.record
+        summary.is_repeat = summary.done_at > 0 and not summary.created
+        if summary.ending == "done":
+            await _finish(message.finish(client))
+            if summary.is_repeat and not summary.rejected:
+                summary.ending = "done_before"
 
     async def _check_accounts(self, opened: Opened, client: AsyncClient) -> None:
         """A worker that replaced another does not notice that the ledger has lost accounts meanwhile."""
@@ -247,24 +270,11 @@ class PayRun:
         if count < confirmed:
             raise after_loss(f"{confirmed - count:,} accounts are gone")
 
-    async def _finish(self, register: Register, run: Run) -> None:
-        try:
-            summary = self.summary
-            await register.finish(run, has_refused=summary.rejected > 0, has_pending=summary.has_pending)
-        except ClientError as error:
-            # If the books were restored meanwhile, they may lack payments that were answered before. Only this client
-            # has been there from the beginning to notice: a worker that replaced another knows no other books.
-            if is_restored(error):
-                raise after_loss(error.args[0]) from error
-            raise OutcomeUnknown(
-                f"every line was answered, but the ledger does not confirm that this file is done: {error.args[0]}. "
-                "Run the same command again: what is missing is paid, and nothing twice"
-            ) from error
-
     async def _work(self, opened: Opened) -> None:
         options, summary = self._options, self.summary
         certificate = "" if options.certificate is None else str(options.certificate)
-        start = Start(options.noun.value, list(options.addresses), opened.since, options.is_retry, certificate)
+        noun = MESSAGE if self._message else options.noun.value
+        start = Start(noun, list(options.addresses), opened.since, options.is_retry, certificate)
         loop = asyncio.get_running_loop()
         self._started_at = self._answered_at = loop.time()
         self._crew = Crew(
@@ -313,10 +323,10 @@ class PayRun:
         paid = batch.events
         if created + exists < len(results):
             pairs = list(zip(batch.events, batch.lines, results, strict=True))
-            in_ledger = (form.created, form.exists)
+            in_ledger, why = (form.created, form.exists), status.why if self._message else form.why
             paid = [event for event, _, number in pairs if number in in_ledger]
             refused = [
-                self._report.explain(Rejection(line, event.id, *form.why(number)))
+                self._report.explain(Rejection(line, event.id, *why(number)))
                 for event, line, number in pairs
                 if number not in in_ledger
             ]
@@ -324,8 +334,8 @@ class PayRun:
         summary.count_totals(form, paid)
         summary.count_rejections(rejections)
         summary.has_pending |= any(isinstance(event, Transfer) and event.flags & _PENDING for event in paid)
-        if self._results is not None:
-            self._results.note(batch.lines, rejections)
+        if self._message is not None:
+            self._message.note(batch.lines, results)
         summary.longest_gap_s = max(summary.longest_gap_s, now - self._answered_at)
         self._answered_at = now
         self._unordered[batch.number] = (batch, rejections)

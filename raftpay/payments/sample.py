@@ -18,6 +18,9 @@ from typing import Final, NamedTuple
 
 from raftpay.errors import ConfigError
 from raftpay.payments import money
+from raftpay.payments.ids import digest
+from raftpay.payments.iso20022.message import PAYMENTS_MAX
+from raftpay.payments.iso20022.sample import order
 
 ACCOUNTS_MIN: Final = 40
 ACCOUNT_COLUMNS: Final = ("id", "currency", "code", "reference", "flags", "overdraft_limit")
@@ -71,12 +74,16 @@ _MARKETS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class SampleOptions:
-    """accounts, payments: how many. seed: any integer. flawed: how many payments, evenly spread, must be refused."""
+    """accounts, payments: how many. seed: any integer. flawed: how many payments, evenly spread, must be refused.
+
+    is_iso: the payments are a pain.001 message.
+    """
 
     accounts: int = 10_000
     payments: int = 100_000
     seed: int = 1
     flawed: int = 0
+    is_iso: bool = False
 
     def check(self) -> None:
         """Raises ConfigError for a value out of range."""
@@ -84,6 +91,8 @@ class SampleOptions:
             raise ConfigError(f"accounts is {self.accounts}: expected {ACCOUNTS_MIN} to 10000000")
         if not 0 <= self.payments <= 1_000_000_000:
             raise ConfigError(f"payments is {self.payments}: expected 0 to 1000000000")
+        if self.is_iso and not 1 <= self.payments <= PAYMENTS_MAX:
+            raise ConfigError(f"payments is {self.payments}: expected 1 to {PAYMENTS_MAX} in an ISO 20022 message")
         if not 0 <= self.flawed <= self.payments:
             raise ConfigError(f"flawed is {self.flawed}: expected 0 to the number of payments, {self.payments}")
 
@@ -96,21 +105,24 @@ class Sample(NamedTuple):
 
 
 def write_sample(folder: Path, options: SampleOptions | None = None) -> Sample:
-    """Write accounts.csv and payments.csv into a folder, creating it if necessary.
+    """Write accounts.csv and payments.csv (or payments.xml) into a folder, creating it if necessary.
 
     An existing file with such a name but other content is kept: it may be somebody's payments. Raises ConfigError for
     that, for options out of range, and for an unwritable folder.
     """
     options = options or SampleOptions()
     options.check()
-    sample = Sample(folder / "accounts.csv", folder / "payments.csv")
-    drafts = [path.with_suffix(".csv.part") for path in sample]
+    sample = Sample(folder / "accounts.csv", folder / ("payments.xml" if options.is_iso else "payments.csv"))
+    drafts = [path.with_name(path.name + ".part") for path in sample]
     town = Town(options)
     try:
         folder.mkdir(parents=True, exist_ok=True)
         try:
             _write(drafts[0], ACCOUNT_COLUMNS, town.account_rows())
-            _write(drafts[1], PAYMENT_COLUMNS, town.payment_rows())
+            if options.is_iso:
+                _write_order(drafts[1], options)
+            else:
+                _write(drafts[1], PAYMENT_COLUMNS, town.payment_rows())
             for draft, path in zip(drafts, sample, strict=True):
                 if path.exists() and not filecmp.cmp(draft, path, shallow=False):
                     raise ConfigError(f"{path} exists with other content and is kept: name another folder")
@@ -129,6 +141,12 @@ def _write(path: Path, columns: tuple[str, ...], rows: Iterator[tuple[str, ...]]
         writer = csv.writer(file, lineterminator="\n")
         writer.writerow(columns)
         writer.writerows(rows)
+
+
+def _write_order(path: Path, options: SampleOptions) -> None:
+    message_id = "sample-" + digest(f"{options.accounts} {options.payments} {options.seed} {options.flawed}")[:12]
+    with path.open("w", encoding="utf-8", newline="") as file:
+        file.writelines(order(message_id, lambda: Town(options).payment_rows()))
 
 
 class _Quarter(NamedTuple):
@@ -196,7 +214,9 @@ class Town:
             quarter = dice.choices(self._quarters, weights)[0]
             row = self._payment(dice, quarter, f"pay-{options.seed}-{number + 1:09d}")
             is_flawed = (number + 1) * options.flawed // options.payments > number * options.flawed // options.payments
-            yield _flawed(row, number) if is_flawed else row
+            # A malformed amount would refuse a whole message.
+            fault = 1 + number % 3 if options.is_iso else number % 4
+            yield _flawed(row, fault) if is_flawed else row
 
     def _payment(self, dice: random.Random, quarter: _Quarter, payment_id: str) -> tuple[str, ...]:
         market, members = quarter
@@ -274,10 +294,9 @@ def _iban(country: str, number: int) -> str:
     return f"{country}{98 - int(f'{digits}{letters}00') % 97:02d}{digits}"
 
 
-def _flawed(row: tuple[str, ...], number: int) -> tuple[str, ...]:
+def _flawed(row: tuple[str, ...], fault: int) -> tuple[str, ...]:
     """The row with one of four flaws: two are visible in the file, two only the ledger knows."""
     payment_id, debit, credit, amount, *rest = row
-    fault = number % 4
     if fault == 0:
         return payment_id, debit, credit, amount.replace(".", ",") if "." in amount else f"-{amount}", *rest
     if fault == 1:

@@ -60,7 +60,7 @@ class Summary:
     report: where the rejected lines are, if there are any. report_trouble: why some are missing there, or "".
     first_events: of a check, the first lines and what they were read as.
     made_ids: lines that gave no id. is_adopted: release a4edf80 began the file, so it was paid before begun_at.
-    understood: how the file was read. answer: where the answer to a message was written.
+    understood: how the file was read. is_message: it is in ISO 20022. answer: where its answer was written.
     """
 
     created: int = 0
@@ -86,6 +86,7 @@ class Summary:
     made_ids: int = 0
     is_adopted: bool = False
     understood: list[str] = field(default_factory=list)
+    is_message: bool = False
     answer: Path | None = None
     first_events: list[tuple[int, Transfer | Account]] = field(default_factory=list)
 

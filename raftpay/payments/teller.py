@@ -19,6 +19,8 @@ from raftpay.payments.register import FILES, RUNS
 
 # Between a worker and its parent: a batch of 8190 events with the longest fields has 5 MB.
 LINK_BYTES_MAX: Final = 32 * 1024 * 1024
+# Payments of an ISO 20022 message, which have no next ids.
+MESSAGE: Final = "message"
 
 _CREATED: Final = int(CreateTransferResult.CREATED)
 _EXISTS: Final = int(CreateTransferResult.EXISTS)
@@ -27,7 +29,7 @@ _UNUSED: Final = int(CreateTransferResult.AMOUNT_INVALID)
 
 
 class Start(Struct, frozen=True, array_like=True):
-    """What a worker is told first. noun: "payments" or "accounts", what its batches hold.
+    """What a worker is told first. noun: "payments", "accounts" or MESSAGE, what its batches hold.
 
     since, is_retry: as of Teller. certificate: a path, "" for none.
     """

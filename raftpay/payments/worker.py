@@ -18,8 +18,9 @@ import msgspec
 from raftpay.client import AsyncClient
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import Account, Transfer
+from raftpay.payments.iso20022 import booking
 from raftpay.payments.register import is_restored
-from raftpay.payments.teller import LINK_BYTES_MAX, Start, Teller
+from raftpay.payments.teller import LINK_BYTES_MAX, MESSAGE, Start, Teller
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, encode_error, encode_response
 
 _READ_BYTES: Final = 256 * 1024
@@ -54,6 +55,8 @@ class Worker:
     async def _submit(self, events: bytes, deadline_s: float) -> bytes:
         if self._start.noun == "accounts":
             return (await self._client.create_accounts(_ACCOUNTS.decode(events), deadline_s=deadline_s)).numbers
+        if self._start.noun == MESSAGE:
+            return await booking.send(self._client, _TRANSFERS.decode(events), deadline_s=deadline_s)
         numbers, _ = await self._teller.pay(_TRANSFERS.decode(events), deadline_s=deadline_s)
         return bytes(numbers)
 

@@ -434,13 +434,13 @@ class Story:
         self.told.append(text)
 
 
-def judge(seed: int) -> Story:
+def judge(seed: int, kind: type[Story] = Story) -> Story:
     """Play the story of a seed to its end. Raises Injustice with all that was said."""
     # Only a command of the payer hears Ctrl-C; a twin that starts before it may send one.
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         with tempfile.TemporaryDirectory() as folder, ScriptedNode() as node:
-            story = Story(seed, Path(folder), node)
+            story = kind(seed, Path(folder), node)
             with workers_on_threads():
                 try:
                     story.live()
@@ -452,20 +452,20 @@ def judge(seed: int) -> Story:
         signal.signal(signal.SIGINT, before)
 
 
-def main() -> None:
+def main(kind: type[Story] = Story) -> None:
     parser = argparse.ArgumentParser(description="Fresh stories for the judge of `raftpay pay`.")
     parser.add_argument("--for", dest="seconds", type=float, default=60.0)
     parser.add_argument("--seed", type=int, help="play this one only, and tell it")
     given = parser.parse_args()
     if given.seed is not None:
-        sys.stdout.write("\n".join([*judge(given.seed).told, ""]))
+        sys.stdout.write("\n".join([*judge(given.seed, kind).told, ""]))
         return
     seed, ends_at = int(time.time() * 1000), time.monotonic() + given.seconds
     for number in itertools.count():
         if time.monotonic() > ends_at:
             sys.stdout.write(f"{number} stories, all just\n")
             return
-        judge(seed + number)
+        judge(seed + number, kind)
 
 
 if __name__ == "__main__":

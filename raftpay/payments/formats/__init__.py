@@ -9,6 +9,8 @@ from typing import Final, NamedTuple
 from raftpay.payments.formats.source import Source
 from raftpay.payments.formats.table import open_text
 from raftpay.payments.formats.workbook import is_workbook, open_workbook
+from raftpay.payments.iso20022.parsing import is_xml
+from raftpay.payments.iso20022.source import MessageSource
 from raftpay.payments.kept import Copy
 from raftpay.payments.options import PayOptions
 
@@ -24,6 +26,7 @@ class Format(NamedTuple):
 
 # The first that recognises a file reads it.
 FORMATS: Final = (
+    Format(is_xml, MessageSource),
     Format(is_workbook, open_workbook),
     Format(lambda _: True, open_text),
 )

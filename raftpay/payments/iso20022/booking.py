@@ -1,0 +1,134 @@
+"""A message and the ledger: the record of its MsgId, and the sending of its payments.
+
+The record is in the register (register.py), under ids that a token for the debtor's accounts alone may use too:
+
+    iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
+    iso:ACCOUNT:DIGEST:done                            every payment has its final status
+
+A payment has one id and no next one. RJCT tells the sender to pay in another message, so it must stay true for ever.
+"""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftpay.client import AsyncClient
+from raftpay.errors import OutcomeUnknown
+from raftpay.ledger import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
+from raftpay.payments.iso20022 import values
+from raftpay.payments.iso20022.layouts import ORDER
+from raftpay.payments.iso20022.message import ID_PREFIX, Message, message_digest
+from raftpay.payments.iso20022.parsing import MessageError
+from raftpay.payments.register import CURRENCY, FILES, RUNS, moment, note
+
+_DONE: Final = ":done"
+_R: Final = CreateTransferResult
+
+
+class Record(NamedTuple):
+    """Ledger time at which a message was first seen, and at which it had its final answer; 0 for not yet."""
+
+    begun_at: int = 0
+    done_at: int = 0
+    is_new: bool = False
+
+
+async def open_register(client: AsyncClient, *, deadline_s: float | None = None) -> None:
+    await client.create_accounts([Account(FILES, CURRENCY), Account(RUNS, CURRENCY)], deadline_s=deadline_s)
+
+
+async def begin(client: AsyncClient, message: Message, *, deadline_s: float | None = None) -> Record:
+    """Record the message, unless it is known. Raises MessageError if its MsgId is taken, and ClientError."""
+    # Refused if the caller's token is not for all of them.
+    await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
+    await open_register(client, deadline_s=deadline_s)
+    ids, text = message.record_ids, f"{message.content} {message.layout.kind} {message.id}"
+    # With metadata, so that a cluster that cannot store it yet refuses the message before it is recorded.
+    last = replace(note(ids[-1], text), metadata={"message_id": message.id})
+    chain = [*(note(each, text, flags=TransferFlag.LINKED) for each in ids[:-1]), last]
+    outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
+    done, *found = await client.lookup_transfers([ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s)
+    if found[0] is not None and found[0].reference == text:
+        return Record(found[0].timestamp, done.timestamp if done else 0, outcomes[0].result is _R.CREATED)
+    if other := next(filter(None, found), None):
+        raise MessageError(
+            "DU01",
+            f"the MsgId {message.id} was used at {moment(other.timestamp)} for other payments, which may have been "
+            "made. Send that message unchanged to learn which. Give a new MsgId only to payments that it rejects or "
+            "does not have",
+        )
+    if outcomes.are_ok:
+        raise OutcomeUnknown("the record of this message was in the ledger a moment ago", "Send the same again")
+    raise MessageError(
+        "NARR",
+        f"the ledger cannot record this MsgId: {FILES} and {RUNS} must be open accounts in {CURRENCY}. When an "
+        "operator has seen to that, send the payments under a new MsgId",
+    )
+
+
+async def finish(client: AsyncClient, message: Message, *, deadline_s: float | None = None) -> int:
+    """Record that every payment has its final status. Returns since when, or 0 if the register takes no record.
+
+    Raises ClientError: then the ledger may have been restored, and have lost payments that it confirmed.
+    """
+    done_id = message.record_ids[0] + _DONE
+    await client.create_transfer(note(done_id), deadline_s=deadline_s)
+    (done,) = await client.lookup_transfers([done_id], read="linearizable", deadline_s=deadline_s)
+    return done.timestamp if done else 0
+
+
+async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s: float | None = None) -> bytes:
+    """Return the number of each payment's result; for one that was refused before, the reason of that time.
+
+    Raises like `AsyncClient.create_transfers`. Calling it again with the same payments is always safe.
+    """
+    if payments[0].target_id:
+        payments = await _with_originals(client, payments, deadline_s)
+    outcomes = await client.create_transfers(payments, deadline_s=deadline_s)
+    if outcomes.are_ok:
+        return outcomes.numbers
+    numbers = bytearray(outcomes.numbers)
+    for place, outcome in outcomes.refused():
+        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA:
+            # All else is the same. A new export of a pain.001 may have new UETRs.
+            numbers[place] = _R.EXISTS
+        elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
+            numbers[place] = outcome.reason
+    return bytes(numbers)
+
+
+async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], deadline_s: float | None) -> list[Transfer]:
+    """The returns, each aimed at its original payment and with that payment's ids. The ledger refuses the others."""
+    made, named = (
+        await client.lookup_transfers([each.id for each in returns], read="linearizable", deadline_s=deadline_s),
+        await client.lookup_transfers([each.target_id for each in returns], read="linearizable", deadline_s=deadline_s),
+    )
+    aimed = []
+    for each, earlier, original in zip(returns, made, named, strict=True):
+        if earlier is not None:
+            aimed.append(replace(each, target_id=earlier.target_id, metadata=None))
+        elif found := original or await _search(client, each, deadline_s):
+            ids = {key: text for key, text in found.metadata.items() if key in (values.END_TO_END_ID, values.UETR)}
+            aimed.append(replace(each, target_id=found.id, metadata=(each.metadata or {}) | ids))
+        else:
+            aimed.append(each)
+    return aimed
+
+
+async def _search(client: AsyncClient, wanted: Transfer, deadline_s: float | None) -> TransferRecord | None:
+    """The one payment of a pain.001 that has the return's UETR, or else its original MsgId and EndToEndId."""
+    given = wanted.metadata or {}
+    searches = [(values.UETR, "")] if values.UETR in given else []
+    if values.END_TO_END_ID in given and values.ORIGINAL_MESSAGE_ID in given:
+        searches.append((values.END_TO_END_ID, f":{message_digest(ORDER, given[values.ORIGINAL_MESSAGE_ID])}:"))
+    for key, mark in searches:
+        query = TransferQuery(metadata={key: given[key]})
+        found = [
+            each
+            async for each in client.iter_transfers(query, read="linearizable", deadline_s=deadline_s)
+            if each.id.startswith(ID_PREFIX) and mark in each.id
+        ]
+        if len(found) == 1:
+            return found[0]
+    return None

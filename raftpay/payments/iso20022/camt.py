@@ -1,0 +1,99 @@
+"""A statement as camt.053.001.08, in pieces: the head, an entry for each transfer, and the tail.
+
+An entry has exactly one TxDtls of the same amount, because importers misread batches.
+"""
+
+import json
+import re
+from typing import Final
+
+from raftpay.errors import ConfigError
+from raftpay.ledger import REFERENCE_LENGTH_MAX, TransferFlag, TransferRecord
+from raftpay.payments import money
+from raftpay.payments.ids import digest
+from raftpay.payments.iso20022 import values
+from raftpay.payments.iso20022.values import optional, short_id, time_text
+
+TAIL: Final = "</Stmt>\n</BkToCstmrStmt>\n</Document>\n"
+_NAME_LENGTH_MAX: Final = 70
+_INFORMATION_LENGTH_MAX: Final = 500
+
+
+def head(account: str, currency: str, *, opening: tuple[int, int], closing: tuple[int, int], now_ns: int) -> str:
+    """opening, closing: the first and the last moment of the period, each with the balance in the account's favour.
+
+    Raises ConfigError if ISO 20022 cannot express the currency or a balance.
+    """
+    if not re.fullmatch("[A-Z]{3}", currency):
+        raise ConfigError(f"{account} is in {currency}, and camt.053 needs a currency of three letters: use CSV")
+    own_id, created = digest(f"{account} {opening} {closing}"), f"<CreDtTm>{time_text(now_ns)}</CreDtTm>"
+    return (
+        f"{values.opening('camt.053.001.08')}<BkToCstmrStmt>\n<GrpHdr><MsgId>{own_id}</MsgId>{created}</GrpHdr>\n"
+        f"<Stmt><Id>{own_id}</Id>{created}\n"
+        f"<FrToDt><FrDtTm>{time_text(opening[0])}</FrDtTm><ToDtTm>{time_text(closing[0])}</ToDtTm></FrToDt>\n"
+        f"<Acct>{_account(account, f'<Ccy>{currency}</Ccy>')}</Acct>\n"
+        f"{_balance('OPBD', *opening, currency)}{_balance('CLBD', *closing, currency)}"
+    )
+
+
+def entry(transfer: TransferRecord, *, is_debit: bool) -> str:
+    """Raises ConfigError if ISO 20022 cannot express the amount."""
+    amount = _amount(transfer.amount, transfer.currency, is_debit=is_debit)
+    is_reversal, metadata = transfer.flags & TransferFlag.REVERSAL, transfer.metadata
+    # A reversal is shown as its original was made: who paid stays the debtor.
+    debtor, creditor = (transfer.debit_account, transfer.credit_account)[:: -1 if is_reversal else 1]
+    family = "ICDT" if is_debit != bool(is_reversal) else "RCDT"
+    time, own = time_text(transfer.timestamp), optional("AcctSvcrRef", short_id(transfer.id))
+    uetr = metadata.get(values.UETR, "")
+    text = optional("Ustrd", transfer.reference, REFERENCE_LENGTH_MAX)
+    text += optional("Ustrd", metadata.get(values.REFERENCE_CONTINUED, ""), REFERENCE_LENGTH_MAX)
+    reason = metadata.get(values.RETURN_REASON, "") if is_reversal else ""
+    return (
+        f"<Ntry>{amount}{'<RvslInd>true</RvslInd>' if is_reversal else ''}<Sts><Cd>BOOK</Cd></Sts>"
+        f"<BookgDt><DtTm>{time}</DtTm></BookgDt><ValDt><Dt>{time[:10]}</Dt></ValDt>{own}\n"
+        f"  <BkTxCd><Domn><Cd>PMNT</Cd><Fmly><Cd>{family}</Cd>"
+        f"<SubFmlyCd>{'RRTN' if is_reversal else 'BOOK'}</SubFmlyCd></Fmly></Domn></BkTxCd>\n"
+        f"  <NtryDtls><TxDtls><Refs>{own}"
+        f"{optional('EndToEndId', metadata.get(values.END_TO_END_ID) or values.NOT_PROVIDED)}"
+        f"{f'<UETR>{uetr}</UETR>' if values.UUID4.fullmatch(uetr) else ''}</Refs>{amount}\n"
+        f"    <RltdPties><DbtrAcct>{_account(debtor)}</DbtrAcct><CdtrAcct>{_account(creditor)}</CdtrAcct></RltdPties>\n"
+        f"    {text and f'<RmtInf>{text}</RmtInf>'}"
+        f"{reason and '<RtrInf><Rsn>' + optional('Cd', reason, 4) + '</Rsn></RtrInf>'}"
+        f"{optional('AddtlTxInf', _further_metadata(metadata), _INFORMATION_LENGTH_MAX)}</TxDtls></NtryDtls>"
+        f"{optional('AddtlNtryInf', transfer.id, _INFORMATION_LENGTH_MAX)}</Ntry>\n"
+    )
+
+
+def _further_metadata(metadata: dict[str, str]) -> str:
+    """The pairs that have no element of their own, as a JSON object: as many as fit."""
+    shown, text = dict[str, str](), ""
+    for key, value in metadata.items():
+        if (key == values.END_TO_END_ID and len(value) <= values.ID_LENGTH_MAX) or (
+            key == values.UETR and values.UUID4.fullmatch(value)
+        ):
+            continue
+        longer = json.dumps(shown | {key: value}, ensure_ascii=False, separators=(",", ":"))
+        if len(longer) <= _INFORMATION_LENGTH_MAX:
+            shown[key], text = value, longer
+    return text
+
+
+def _account(account: str, currency: str = "") -> str:
+    """An id that is too long is shortened, and given whole as the name."""
+    name = optional("Nm", account, _NAME_LENGTH_MAX) if len(account) > values.ACCOUNT_LENGTH_MAX else ""
+    return f"{values.account_id(account)}{currency}{name}"
+
+
+def _balance(code: str, time_ns: int, balance: int, currency: str) -> str:
+    amount = _amount(abs(balance), currency, is_debit=balance < 0)
+    date = f"<Dt><Dt>{time_text(time_ns)[:10]}</Dt></Dt>"
+    return f"<Bal><Tp><CdOrPrtry><Cd>{code}</Cd></CdOrPrtry></Tp>{amount}{date}</Bal>\n"
+
+
+def _amount(minor: int, currency: str, *, is_debit: bool) -> str:
+    amount = money.format(minor, currency)
+    if minor >= 10**values.AMOUNT_DIGITS_MAX:
+        raise ConfigError(
+            f"{amount} {currency} has more than the {values.AMOUNT_DIGITS_MAX} digits of camt.053: use CSV"
+        )
+    return f'<Amt Ccy="{currency}">{amount}</Amt><CdtDbtInd>{"DBIT" if is_debit else "CRDT"}</CdtDbtInd>'

@@ -1,0 +1,338 @@
+"""Checks a message and turns its payments into transfers. Any flaw refuses all of it, so read to the end before paying.
+
+Ids derive from the message alone, so they are the same on every machine and through every gateway:
+
+    pain.001    iso:ACCOUNT:DIGEST:N    its first debtor account, the digest of its MsgId, the payment's number
+    pacs.008    the UETR, or else tx:DIGEST of the debtor's bank and TxId
+    pacs.004    return:DIGEST of the original payment and RtrId
+
+The ids inside a pain.001 identify nothing: programs repeat EndToEndIds, and draw new UETRs at each export.
+"""
+
+import datetime
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from decimal import Decimal
+from fractions import Fraction
+from hashlib import blake2b
+from typing import BinaryIO, Final, NamedTuple
+
+from raftpay.ledger import REFERENCE_LENGTH_MAX, Transfer, TransferFlag
+from raftpay.ledger.types import METADATA_VALUE_LENGTH_MAX
+from raftpay.payments import money
+from raftpay.payments.ids import SeenIds, digest
+from raftpay.payments.iso20022 import values
+from raftpay.payments.iso20022.layouts import ORDER, REMITTANCE, RETURN, Layout
+from raftpay.payments.iso20022.parsing import Fields, MessageError, Parser, Part
+from raftpay.payments.iso20022.values import read_account, read_agent, read_amount, read_id, read_uetr, refuse
+
+# The number of a payment has to fit into its id.
+PAYMENTS_MAX: Final = 99_999_999
+# A MsgId is recorded for so many debtor accounts of a message, in one chain.
+DEBTORS_MAX: Final = 1000
+ID_PREFIX: Final = "iso:"
+_LATE_MAX: Final = datetime.timedelta(days=366)
+# German banks and their customers write this date for "as soon as possible".
+_AT_ONCE: Final = "1999-01-01"
+
+
+class Names(NamedTuple):
+    """What the answer repeats of a payment. block: the number of its PmtInf. due: its date if that is still to come."""
+
+    id: str
+    block: int
+    block_id: str
+    instruction_id: str
+    end_to_end_id: str
+    transaction_id: str
+    uetr: str
+    due: str
+
+
+@dataclass(slots=True)
+class _Tally:
+    """The payments of a block or of a message: how many, and their minor units by currency."""
+
+    count: int = 0
+    sums: Counter[str] = field(default_factory=Counter)
+
+    def check(self, fields: Fields, *, count: str, total: str) -> None:
+        """count, total: the paths of what is declared. A control sum adds the amounts whatever their currencies."""
+        if count in fields and values.read_number(fields, count) != self.count:
+            refuse("AM18", fields, count, f"the number of payments, {self.count}")
+        exact = sum(Fraction(minor, 10 ** money.EXPONENTS[currency]) for currency, minor in self.sums.items())
+        if total in fields and values.read_number(fields, total) != exact:
+            shown = sum(Decimal(money.format(minor, currency)) for currency, minor in self.sums.items())
+            refuse("AM10", fields, total, f"the sum of the amounts, {shown}")
+
+
+def message_digest(kind: str, message_id: str) -> str:
+    """The part of an id that stands for a MsgId."""
+    return digest(f"{kind} {message_id}")[:16]
+
+
+class Message:
+    """One message, read once. Its attributes are complete when `read` has ended.
+
+    count: of its payments. content: their digest, which ignores formatting, dates, and the UETRs of a pain.001.
+    debtors: the first DEBTORS_MAX accounts that it debits. record_ids: under which the ledger remembers its MsgId.
+    """
+
+    def __init__(self) -> None:
+        self.parser = Parser()
+        self.debtors: dict[str, None] = {}
+        self.record_ids: list[str] = []
+        self._now = datetime.datetime.now(datetime.UTC)
+        self._created = self._now
+        self._digest = ""
+        self._content = blake2b(digest_size=16)
+        self._all, self._block = _Tally(), _Tally()
+        self._block_number = 0
+        # What the payments of the current block share: its id, debtor account and date.
+        self._shared = ("", "", "")
+        self._repeats = _Repeats()
+
+    @property
+    def id(self) -> str:
+        return self.parser.header.get("GrpHdr/MsgId", "")
+
+    @property
+    def count(self) -> int:
+        return self._all.count
+
+    @property
+    def content(self) -> str:
+        return self._content.hexdigest()
+
+    @property
+    def layout(self) -> Layout:
+        assert self.parser.layout is not None, "it is known before the first part"
+        return self.parser.layout
+
+    def read(self, file: BinaryIO) -> Iterator[tuple[Transfer, Names]]:
+        """The payments in order. Raises MessageError, at the latest after the last one."""
+        yield from self._payments(file)
+        self._check_totals()
+        if self._repeats.is_repeated():
+            file.seek(0)
+            _refuse_repeated(self.layout.kind, Message()._payments(file))
+
+    def _payments(self, file: BinaryIO) -> Iterator[tuple[Transfer, Names]]:
+        for part in self.parser.parts(file):
+            if not self._digest:
+                self._read_header()
+            try:
+                if part.payment is None:
+                    self._end_block(part)
+                else:
+                    yield self._payment(part.block, part.payment)
+            except MessageError as error:
+                what = "the PmtInf" if part.payment is None else f"payment {self.count + 1}"
+                raise MessageError(error.code, f"{what} at line {part.line}: {error}") from None
+
+    def _read_header(self) -> None:
+        header = self.parser.header
+        self._digest = message_digest(self.layout.kind, read_id(header, "GrpHdr/MsgId", is_required=True))
+        self._created = values.read_time(header, "GrpHdr/CreDtTm")
+        if "GrpHdr/NbOfTxs" not in header:
+            refuse("AM18", header, "GrpHdr/NbOfTxs", "the number of payments")
+
+    def _check_totals(self) -> None:
+        header, total = self.parser.header, self.layout.total
+        if not self.count:
+            raise MessageError("FF01", f"it has no payment: expected at least one {self.layout.payment_element}")
+        self._all.check(header, count="GrpHdr/NbOfTxs", total="GrpHdr/CtrlSum")
+        if total in header:
+            self._all.check(header, count="", total=total)
+            if [header.get(total + "@Ccy")] != list(self._all.sums):
+                refuse("AM03", header, total + "@Ccy", "the currency of every payment")
+
+    def _end_block(self, part: Part) -> None:
+        if not self._block.count:
+            raise MessageError("FF01", "it has no payment: expected at least one CdtTrfTxInf")
+        # Most blocks of one payment declare nothing.
+        if "NbOfTxs" in part.block or "CtrlSum" in part.block:
+            self._block.check(part.block, count="NbOfTxs", total="CtrlSum")
+        self._block = _Tally()
+
+    def _payment(self, block: Fields, fields: Fields) -> tuple[Transfer, Names]:
+        kind = self.layout.kind
+        if self.count == PAYMENTS_MAX:
+            raise MessageError("AM18", f"a message may have {PAYMENTS_MAX:,} payments: split it")
+        if "Amt/EqvtAmt/Amt" in fields:
+            raise MessageError("AM03", "it has an EqvtAmt, and raftpay does not exchange currencies: expected InstdAmt")
+        amount, currency = read_amount(fields, self.layout.amount)
+        if kind == ORDER:
+            transfer, names = self._order(block, fields, amount, currency)
+        elif kind == RETURN:
+            transfer, names = self._return(fields, amount, currency)
+        else:
+            transfer, names = self._transfer(fields, amount, currency)
+        for tally in (self._all, self._block):
+            tally.count += 1
+            tally.sums[currency] += amount
+        # XML has no NUL, so different payments cannot give the same text.
+        what = f"{transfer.debit_account}\0{transfer.credit_account}\0{amount}\0{currency}\0{transfer.reference}\0"
+        self._content.update(f"{transfer.id}\0{what}{names.end_to_end_id}\0".encode())
+        self._repeats.see(_identity(kind, transfer, names), what if kind == ORDER else "")
+        return transfer, names
+
+    def _order(self, block: Fields, fields: Fields, amount: int, currency: str) -> tuple[Transfer, Names]:
+        if not self._block.count:
+            self._begin_block(block)
+        block_id, debtor, due = self._shared
+        if block.get("DbtrAcct/Ccy", currency) != currency:
+            refuse("AM03", fields, "Amt/InstdAmt@Ccy", f"that of the debtor account, {block['DbtrAcct/Ccy'][:3]}")
+        payment_id = f"{self.record_ids[0]}:{self.count + 1}"
+        names = Names(payment_id, self._block_number, block_id, *_payment_ids(fields), due)
+        return _credit_transfer(names, debtor, fields, amount, currency), names
+
+    def _begin_block(self, block: Fields) -> None:
+        if block.get("PmtMtd") not in ("TRF", "TRA"):
+            refuse("FF01", block, "PmtMtd", "TRF, a credit transfer")
+        debtor = read_account(block, "DbtrAcct")
+        date = next((path for path in ("ReqdExctnDt/Dt", "ReqdExctnDt/DtTm") if path in block), "ReqdExctnDt")
+        self._shared = (read_id(block, "PmtInfId", is_required=True), debtor, self._due(block, date))
+        self._block_number += 1
+        if self._is_new_debtor(debtor):
+            # Not only for the first: without its first block, a message must not pay the others again.
+            self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
+
+    def _transfer(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, Names]:
+        debtor = read_account(fields, "DbtrAcct")
+        ids = _, _, transaction_id, uetr = _payment_ids(fields)
+        payment_id = uetr or _id_from_bank(read_agent(fields, "DbtrAgt"), transaction_id)
+        if not payment_id:
+            raise MessageError("CH21", "nothing identifies it: expected a UETR, or a TxId and a DbtrAgt")
+        if self._is_new_debtor(debtor) and not self.record_ids:
+            self.record_ids.append(f"{ID_PREFIX}{debtor}:{self._digest}")
+        names = Names(payment_id, 0, "", *ids, self._settlement_due(fields))
+        return _credit_transfer(names, debtor, fields, amount, currency), names
+
+    def _return(self, fields: Fields, amount: int, currency: str) -> tuple[Transfer, Names]:
+        header = self.parser.header
+        uetr, end_to_end_id = read_uetr(fields, "OrgnlUETR"), read_id(fields, "OrgnlEndToEndId")
+        message_id = read_id(fields, "OrgnlGrpInf/OrgnlMsgId") or read_id(header, "OrgnlGrpInf/OrgnlMsgId")
+        bank = read_agent(fields, "OrgnlTxRef/DbtrAgt", "RtrChain/CdtrAgt", "InstdAgt")
+        target = uetr or _id_from_bank(bank or read_agent(header, "GrpHdr/InstdAgt"), read_id(fields, "OrgnlTxId"))
+        if not (target or (message_id and end_to_end_id)):
+            raise MessageError(
+                "CH21",
+                "nothing identifies the original payment: expected OrgnlUETR, or OrgnlTxId and the debtor's bank, or "
+                "OrgnlMsgId and OrgnlEndToEndId",
+            )
+        # booking.py looks further if there is no such payment.
+        target = target or "order:" + digest(f"{message_id}\0{end_to_end_id}")
+        if not self.record_ids:
+            sender = read_agent(header, "GrpHdr/InstgAgt") or target
+            self.record_ids.append(f"{ID_PREFIX}:{message_digest(RETURN, f'{sender} {self.id}')}")
+        return_id = read_id(fields, "RtrId")
+        ids = read_id(fields, "OrgnlInstrId"), end_to_end_id, return_id, uetr
+        names = Names("return:" + digest(f"{target} {return_id}"), 0, "", *ids, self._settlement_due(fields))
+        metadata = _metadata(names)
+        if message_id:
+            metadata[values.ORIGINAL_MESSAGE_ID] = message_id
+        if reason := fields.get("RtrRsnInf/Rsn/Cd"):
+            metadata[values.RETURN_REASON] = reason[:4]
+        reference = fields.get("RtrRsnInf/AddtlInf", "")[:REFERENCE_LENGTH_MAX]
+        flags = int(TransferFlag.REVERSAL)
+        return Transfer(names.id, "", "", amount, 0, flags, reference, currency, target, metadata=metadata), names
+
+    def _is_new_debtor(self, debtor: str) -> bool:
+        if debtor in self.debtors or len(self.debtors) == DEBTORS_MAX:
+            return False
+        self.debtors[debtor] = None
+        return True
+
+    def _settlement_due(self, fields: Fields) -> str:
+        if "IntrBkSttlmDt" in fields:
+            return self._due(fields, "IntrBkSttlmDt")
+        header = self.parser.header
+        return self._due(header, "GrpHdr/IntrBkSttlmDt") if "GrpHdr/IntrBkSttlmDt" in header else ""
+
+    def _due(self, fields: Fields, path: str) -> str:
+        """The date if it is still to come. A past one is judged by the message's own date, so the verdict stays."""
+        time = values.read_time(fields, path)
+        if self._created - time > _LATE_MAX and not fields[path].startswith(_AT_ONCE):
+            refuse("DT01", fields, path, "a date at most a year before CreDtTm")
+        return fields[path][: values.ID_LENGTH_MAX] if time > self._now else ""
+
+
+def _payment_ids(fields: Fields) -> tuple[str, str, str, str]:
+    return (
+        read_id(fields, "PmtId/InstrId"),
+        read_id(fields, "PmtId/EndToEndId", is_required=True),
+        read_id(fields, "PmtId/TxId"),
+        read_uetr(fields, "PmtId/UETR"),
+    )
+
+
+def _id_from_bank(bank: str, transaction_id: str) -> str:
+    is_given = bank and transaction_id not in ("", values.NOT_PROVIDED)
+    return "tx:" + digest(f"{bank}\0{transaction_id}") if is_given else ""
+
+
+def _metadata(names: Names) -> dict[str, str]:
+    metadata = {} if names.end_to_end_id in ("", values.NOT_PROVIDED) else {values.END_TO_END_ID: names.end_to_end_id}
+    if names.uetr:
+        metadata[values.UETR] = names.uetr
+    return metadata
+
+
+def _credit_transfer(names: Names, debtor: str, fields: Fields, amount: int, currency: str) -> Transfer:
+    creditor, metadata = read_account(fields, "CdtrAcct"), _metadata(names)
+    reference = " ".join([fields[path] for path in REMITTANCE if fields.get(path)])
+    if len(reference) > REFERENCE_LENGTH_MAX:
+        metadata[values.REFERENCE_CONTINUED] = reference[REFERENCE_LENGTH_MAX:][:METADATA_VALUE_LENGTH_MAX]
+        reference = reference[:REFERENCE_LENGTH_MAX]
+    return Transfer(names.id, debtor, creditor, amount, 0, 0, reference, currency, metadata=metadata)
+
+
+def _identity(kind: str, transfer: Transfer, names: Names) -> str:
+    """What no two payments of a message may share; "" if this one has nothing of the kind."""
+    if kind != ORDER:
+        return transfer.id
+    return "" if names.end_to_end_id == values.NOT_PROVIDED else f"{transfer.debit_account} {names.end_to_end_id}"
+
+
+class _Repeats:
+    """Finds payments that are in a message twice, in 8 bytes each.
+
+    Some programs give all payments one EndToEndId. That is accepted as long as the payments differ.
+    """
+
+    def __init__(self) -> None:
+        self._seen = SeenIds()
+        # The identity of all payments so far, and how many they are; "" once there are several identities.
+        self._constant: str | None = None
+        self._constant_count = 0
+
+    def see(self, identity: str, what: str) -> None:
+        """what: the content of the payment; "" if it makes no difference."""
+        if not identity:
+            return
+        if self._constant is None or self._constant == identity:
+            self._constant, self._constant_count = identity, self._constant_count + 1
+            self._seen.add((what,))
+            return
+        if self._constant:
+            self._seen = SeenIds()
+            self._seen.add([self._constant] * min(self._constant_count, 2))
+            self._constant = ""
+        self._seen.add((identity,))
+
+    def is_repeated(self) -> bool:
+        return self._seen.is_repeated()
+
+
+def _refuse_repeated(kind: str, payments: Iterator[tuple[Transfer, Names]]) -> None:
+    """Name the first two payments with one identity. Returns if two hashes merely collided."""
+    numbers: dict[str, int] = {}
+    for number, (transfer, names) in enumerate(payments, 1):
+        identity = _identity(kind, transfer, names)
+        if identity and (first := numbers.setdefault(identity, number)) != number:
+            what = f"EndToEndId, {names.end_to_end_id}" if kind == ORDER else "UETR or transaction id"
+            raise MessageError(
+                "DUPL", f"payments {first} and {number} have the same {what}: remove one, or give it its own"
+            )

@@ -1,0 +1,139 @@
+"""A message as a file for `raftpay pay`. Its lines are its payments, from 1. It is answered beside the file."""
+
+import contextlib
+import os
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import BinaryIO
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError, OutcomeUnknown
+from raftpay.payments.formats.source import Source
+from raftpay.payments.forms import Form
+from raftpay.payments.iso20022 import booking, status
+from raftpay.payments.iso20022.message import Message
+from raftpay.payments.iso20022.parsing import MessageError
+from raftpay.payments.kept import Copy
+from raftpay.payments.lines import Line, Rejection
+from raftpay.payments.options import Noun, PayOptions
+from raftpay.payments.register import before_payments
+from raftpay.payments.summary import Summary
+
+
+class MessageSource(Source):
+    """It is checked while it is read, once: `read` raises ConfigError for any flaw, at the latest after the last line.
+
+    record: what the ledger knows of it.
+    """
+
+    is_message = True
+
+    def __init__(self, copy: Copy, options: PayOptions) -> None:
+        super().__init__(copy, options)
+        _check_options(options)
+        self.message = Message()
+        self.record = booking.Record()
+        # None if it is only checked.
+        self._statuses: status.Statuses | None = None
+        self._is_read = False
+
+    def read(self, form: Form) -> Iterator[Line]:
+        message, statuses = self.message, self._statuses
+        try:
+            for number, (payment, names) in enumerate(message.read(self.copy.file), 1):
+                if statuses is not None:
+                    statuses.add(names)
+                yield number, Rejection(number, payment.id, *status.why_not_due(names.due)) if names.due else payment
+        except MessageError as error:
+            raise self._refused(error) from error
+        except OSError as error:
+            raise ConfigError(f"{self.options.path} cannot be kept, and nothing was sent: {error.strerror}") from error
+        self._is_read = True
+        self.understood.append(f"{message.parser.name} with the MsgId {message.id!r}")
+
+    @contextlib.contextmanager
+    def answering(self, summary: Summary, on_notice: Callable[[str], None]) -> Iterator[None]:
+        """Surrounds a run, and writes the status of each payment after it."""
+        statuses = self._statuses = status.Statuses(self.message, self.copy.scratch())
+        try:
+            yield
+        except ConfigError:
+            # It is refused and answered, or nothing new is known.
+            self._is_read = False
+            raise
+        except OutcomeUnknown:
+            statuses.forget()
+            raise
+        finally:
+            time_ns = self.record.done_at or self.record.begun_at
+            try:
+                if self._is_read:
+                    summary.answer = self._write(lambda file: statuses.write(file, time_ns))
+            except OSError as error:
+                on_notice(f"the answer cannot be written: {error.strerror}. Run the same command again for it")
+
+    async def begin(self, client: AsyncClient) -> None:
+        """Record the message. Raises ConfigError if its MsgId is taken, and as `Register` does."""
+        try:
+            with before_payments():
+                self.record = await booking.begin(client, self.message)
+        except MessageError as error:
+            raise self._refused(error) from error
+
+    def note(self, lines: Sequence[int], results: bytes) -> None:
+        assert self._statuses is not None
+        self._statuses.note(lines, results)
+
+    async def finish(self, client: AsyncClient) -> None:
+        """After the last payment. Raises ClientError: the ledger may have lost some."""
+        assert self._statuses is not None
+        if self._statuses.is_final:
+            self.record = self.record._replace(done_at=await booking.finish(client, self.message))
+        else:
+            # Any write tells whether the ledger was restored.
+            await booking.open_register(client)
+
+    def _refused(self, error: MessageError) -> ConfigError:
+        """Write the refusal of the whole message, unless it is only checked. Returns the error to show."""
+        text = f"{self.options.path} is refused as a whole ({error.code}), and nothing was sent now: {error.advice}"
+        if self._statuses is not None:
+            try:
+                text += (
+                    f". The answer is in {self._write(lambda file: file.write(status.refusal(self.message, error)))}"
+                )
+            except OSError as trouble:
+                text += f". The answer cannot be written: {trouble.strerror}"
+        return ConfigError(text)
+
+    def _write(self, write: Callable[[BinaryIO], object]) -> Path:
+        """Whole or not at all, also while another command answers the same file."""
+        source = Path("stdin") if self.copy.is_pipe else self.options.path
+        stem = source.stem if source.suffix.lower() == ".xml" else source.name
+        path = self.options.report_path.with_name(f"{stem}.{status.answer_name(self.message)[:8]}.xml")
+        draft = path.with_name(f".answer-{secrets.token_hex(8)}.part")
+        try:
+            with draft.open("xb") as file:
+                write(file)
+            os.replace(draft, path)
+        finally:
+            with contextlib.suppress(OSError):
+                draft.unlink()
+        return path
+
+
+def _check_options(options: PayOptions) -> None:
+    """These would make the same message mean something else here than at a gateway, or in its first answer."""
+    if options.noun is Noun.ACCOUNTS:
+        raise ConfigError(f"{options.path} is XML, and accounts come from tables. For payments, use `raftpay pay`")
+    advice = ""
+    if options.run or options.rest:
+        advice = "--run and --rest are for tables. A message is known by its MsgId, and new payments need a new one"
+    elif options.is_retry:
+        advice = "--retry-refused is for tables. RJCT is final: put only the rejected payments under a new MsgId"
+    elif options.skips_malformed and not options.is_lenient:
+        advice = "--skip-malformed is for tables. A message with a flaw is refused as a whole: correct it"
+    elif options.layout.meaning:
+        advice = "options and profiles for columns, numbers and encodings are for tables: leave them out"
+    if advice:
+        raise ConfigError(f"{options.path} is an ISO 20022 message, and nothing was sent now: {advice}")

@@ -1,0 +1,209 @@
+"""The answer to a message: a pain.002 to a pain.001, a pacs.002 to the others.
+
+ACSC: it is in the ledger. RJCT: it is not, and never will be. Everything else is PDNG, because a refusal invites a
+second payment. An answer is dated by the ledger's record of its message, so the same state gives the same bytes.
+"""
+
+import textwrap
+import time
+from array import array
+from collections.abc import Iterable, Iterator
+from functools import cache
+from hashlib import blake2b
+from typing import BinaryIO, Final
+
+import msgspec
+
+from raftpay.ledger import CreateTransferResult
+from raftpay.payments.forms import Why
+from raftpay.payments.ids import digest
+from raftpay.payments.iso20022 import values
+from raftpay.payments.iso20022.layouts import ORDER
+from raftpay.payments.iso20022.message import Message, Names
+from raftpay.payments.iso20022.parsing import MessageError
+from raftpay.payments.iso20022.values import optional
+
+PAID: Final = "ACSC"
+REFUSED: Final = "RJCT"
+PENDING: Final = "PDNG"
+MIXED: Final = "PART"
+NOT_DUE: Final = "not_due"
+
+_R: Final = CreateTransferResult
+# Beside the numbers of the ledger's results.
+_UNKNOWN, _NOT_DUE = 255, 254
+_EXISTS_AS_CREATED: Final = bytes.maketrans(bytes([_R.EXISTS]), bytes([_R.CREATED]))
+_INFORMATION_LENGTH_MAX: Final = 105
+_KEPT_AT_A_TIME: Final = 1000
+_NAMES: Final = msgspec.msgpack.Decoder(list[Names])
+_SEND_AGAIN: Final = "It may have been paid. Send this message again, unchanged: nothing is paid twice"
+_IN_A_NEW_MESSAGE: Final = "When the cause is fixed, send this payment alone with a new MsgId and new ids"
+
+
+def why(number: int) -> Why:
+    """A refusal by the ledger, with a code of ExternalStatusReason1Code and advice that fits a message."""
+    result = _R(number)
+    code, cause = result.iso_status_reason or "NARR", result.sentence.partition(":")[0].removesuffix(".")
+    if code == "AM05" and result is not _R.ID_ALREADY_FAILED:
+        return Why(
+            result.wire_name,
+            "DUPL",
+            "A payment with other details was made under this id, and stands. Only if this is another payment, give "
+            "it a new id",
+        )
+    if result is _R.ID_ALREADY_FAILED:
+        # Not AM05: "duplication" reads as paid.
+        code, cause = "NARR", "The ledger refused this payment before"
+    elif result is _R.REVERSED_TRANSFER_NOT_FOUND:
+        code, cause = "AG09", "No payment in the ledger, or more than one, has the original ids"
+    return Why(result.wire_name, code, f"{cause}. It was not paid. {_IN_A_NEW_MESSAGE}")
+
+
+def why_not_due(due: str) -> Why:
+    return Why(NOT_DUE, None, f"Not due until {due}, and not scheduled. Send this message again then, unchanged")
+
+
+def answer_name(message: Message) -> str:
+    layout = message.parser.layout
+    return "pain.002.001.10" if layout is None or layout.kind == ORDER else "pacs.002.001.10"
+
+
+def refusal(message: Message, error: MessageError) -> bytes:
+    """The answer to a message that is refused as a whole. The ledger has no record of it, so it has its date."""
+    try:
+        time_ns = int(values.read_time(message.parser.header, "GrpHdr/CreDtTm").timestamp()) * 10**9
+    except MessageError:
+        time_ns = time.time_ns()
+    status = f"<GrpSts>{REFUSED}</GrpSts>{_reason(error.code, f'Nothing was paid now: {error.advice}')}"
+    head, tail = _frame(message, digest(f"{message.id} {error}"), max(time_ns, 0), status)
+    return (head + tail).encode()
+
+
+class Statuses:
+    """What became of each payment of a message: a byte each in memory, and their names in a file.
+
+    Payments are added while the message is read. Their numbers start at 1.
+    """
+
+    def __init__(self, message: Message, spool: BinaryIO) -> None:
+        self._message = message
+        self._spool = spool
+        self._sizes = array("I")
+        self._latest: list[Names] = []
+        self._results = bytearray()
+        # Where each block of a pain.001 starts among the results.
+        self._starts = array("I")
+
+    def add(self, names: Names) -> None:
+        if names.block > len(self._starts):
+            self._starts.append(len(self._results))
+        self._results.append(_NOT_DUE if names.due else _UNKNOWN)
+        self._latest.append(names)
+        if len(self._latest) == _KEPT_AT_A_TIME:
+            self._sizes.append(self._spool.write(msgspec.msgpack.encode(self._latest)))
+            self._latest.clear()
+
+    def note(self, numbers: Iterable[int], results: bytes) -> None:
+        """The ledger has answered the payments with these numbers."""
+        for number, result in zip(numbers, results.translate(_EXISTS_AS_CREATED), strict=True):
+            self._results[number - 1] = result
+
+    def forget(self) -> None:
+        """The ledger may have been restored, and have lost what it confirmed."""
+        self._results = self._results.translate(bytes(each if each == _NOT_DUE else _UNKNOWN for each in range(256)))
+
+    @property
+    def is_final(self) -> bool:
+        return _UNKNOWN not in self._results and _NOT_DUE not in self._results
+
+    @property
+    def status(self) -> str:
+        """Of the whole message."""
+        return _common_status(self._results)
+
+    def write(self, file: BinaryIO, time_ns: int) -> None:
+        """time_ns: the date of the answer; 0 for now."""
+        message = self._message
+        own_id = blake2b(f"{message.record_ids[0]} {message.content}".encode() + self._results, digest_size=16)
+        counts = dict.fromkeys((PAID, REFUSED, PENDING), 0)
+        for result in set(self._results):
+            counts[_status_of(result)] += self._results.count(result)
+        status = f"<OrgnlNbOfTxs>{message.count}</OrgnlNbOfTxs><GrpSts>{self.status}</GrpSts>" + "".join(
+            f"\n<NbOfTxsPerSts><DtldNbOfTxs>{count}</DtldNbOfTxs><DtldSts>{each}</DtldSts></NbOfTxsPerSts>"
+            for each, count in counts.items()
+            if count
+        )
+        head, tail = _frame(message, own_id.hexdigest(), time_ns or time.time_ns(), status)
+        file.write(head.encode())
+        block = 0
+        for names, result in zip(self._all_names(), self._results, strict=True):
+            if names.block != block:
+                block = names.block
+                file.write(self._block_start(names).encode())
+            file.write(_transaction(names, result).encode())
+        file.write((("</OrgnlPmtInfAndSts>\n" if block else "") + tail).encode())
+
+    def _all_names(self) -> Iterator[Names]:
+        self._spool.seek(0)
+        for size in self._sizes:
+            yield from _NAMES.decode(self._spool.read(size))
+        yield from self._latest
+
+    def _block_start(self, names: Names) -> str:
+        end = self._starts[names.block] if names.block < len(self._starts) else None
+        status = _common_status(self._results[self._starts[names.block - 1] : end])
+        close = "</OrgnlPmtInfAndSts>\n" if names.block > 1 else ""
+        return f"{close}<OrgnlPmtInfAndSts>{optional('OrgnlPmtInfId', names.block_id)}<PmtInfSts>{status}</PmtInfSts>\n"
+
+
+def _status_of(result: int) -> str:
+    return PAID if result == _R.CREATED else PENDING if result in (_UNKNOWN, _NOT_DUE) else REFUSED
+
+
+def _common_status(results: bytearray) -> str:
+    statuses = {_status_of(result) for result in set(results)}
+    return statuses.pop() if len(statuses) == 1 else MIXED
+
+
+def _frame(message: Message, own_id: str, time_ns: int, status: str) -> tuple[str, str]:
+    """What stands before and after the statuses of the payments."""
+    name = answer_name(message)
+    root = "CstmrPmtStsRpt" if name.startswith("pain") else "FIToFIPmtStsRpt"
+    head = (
+        f"{values.opening(name)}<{root}>\n"
+        f"<GrpHdr><MsgId>{own_id}</MsgId><CreDtTm>{values.time_text(time_ns)}</CreDtTm></GrpHdr>\n"
+        f"<OrgnlGrpInfAndSts>{optional('OrgnlMsgId', message.id or values.NOT_PROVIDED)}"
+        f"{optional('OrgnlMsgNmId', message.parser.name or values.NOT_PROVIDED)}\n{status}\n</OrgnlGrpInfAndSts>\n"
+    )
+    return head, f"</{root}>\n</Document>\n"
+
+
+def _transaction(names: Names, result: int) -> str:
+    if result == _R.CREATED:
+        status = f"<TxSts>{PAID}</TxSts>{optional('AcctSvcrRef', values.short_id(names.id))}"
+    else:
+        status = _not_paid(result) if result != _NOT_DUE else _pending(why_not_due(names.due).reason)
+    return (
+        f"<TxInfAndSts>{optional('OrgnlInstrId', names.instruction_id)}"
+        f"{optional('OrgnlEndToEndId', names.end_to_end_id)}"
+        f"{optional('OrgnlTxId', names.transaction_id)}"
+        f"{optional('OrgnlUETR', names.uetr, len(names.uetr))}{status}</TxInfAndSts>\n"
+    )
+
+
+@cache
+def _not_paid(result: int) -> str:
+    if result == _UNKNOWN:
+        return _pending(_SEND_AGAIN)
+    _, code, reason = why(result)
+    return f"<TxSts>{REFUSED}</TxSts>{_reason(code or 'NARR', reason)}"
+
+
+def _pending(reason: str) -> str:
+    return f"<TxSts>{PENDING}</TxSts>{_reason('NARR', reason)}"
+
+
+def _reason(code: str, text: str) -> str:
+    lines = [text] if len(text) <= _INFORMATION_LENGTH_MAX else textwrap.wrap(text, _INFORMATION_LENGTH_MAX)
+    information = "".join(optional("AddtlInf", line, _INFORMATION_LENGTH_MAX) for line in lines)
+    return f"<StsRsnInf><Rsn><Cd>{code}</Cd></Rsn>{information}</StsRsnInf>"

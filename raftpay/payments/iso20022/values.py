@@ -1,0 +1,154 @@
+"""Single values of ISO 20022, read and written. Readers take the fields of a part and raise MessageError."""
+
+import datetime
+import re
+import string
+from fractions import Fraction
+from typing import Final, NoReturn
+
+from raftpay.payments import money
+from raftpay.payments.ids import digest
+from raftpay.payments.iso20022.layouts import agent_paths
+from raftpay.payments.iso20022.parsing import Fields, MessageError
+
+ID_LENGTH_MAX: Final = 35
+ACCOUNT_LENGTH_MAX: Final = 34
+AMOUNT_DIGITS_MAX: Final = 18
+# What senders write for an id that they do not have.
+NOT_PROVIDED: Final = "NOTPROVIDED"
+# The keys in a transfer's metadata.
+END_TO_END_ID: Final = "end_to_end_id"
+UETR: Final = "uetr"
+RETURN_REASON: Final = "return_reason"
+REFERENCE_CONTINUED: Final = "reference_continued"
+ORIGINAL_MESSAGE_ID: Final = "original_message_id"
+
+UUID4: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-4[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}")
+_UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
+_IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}[a-zA-Z0-9]{1,30}")
+_OTHER_ACCOUNT: Final = re.compile(rf"[!-~]{{1,{ACCOUNT_LENGTH_MAX}}}")
+_LETTERS_AS_DIGITS: Final = {ord(each): str(int(each, 36)) for each in string.ascii_letters + string.digits}
+_DECIMAL: Final = re.compile(r"\+?(?=\.?[0-9])([0-9]{0,40})(?:\.([0-9]{0,40}))?")
+_DATE: Final = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})(?:(T[0-9:.]+(?:Z|[+-][0-9:]+)?)|Z|[+-][0-9]{2}:[0-9]{2})?")
+_SPECIAL: Final = re.compile('[&<>"\x00-\x1f\ud800-\udfff\ufffe\uffff]')
+_ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", '"': "&quot;", "\t": "&#9;", "\n": "&#10;", "\r": "&#13;"}
+
+
+def refuse(code: str, fields: Fields, path: str, expected: str) -> NoReturn:
+    found = fields.get(path)
+    shown = "missing" if found is None else repr(found[:50]) if found else "empty"
+    raise MessageError(code, f"{path} is {shown}: expected {expected}")
+
+
+def read_id(fields: Fields, path: str, *, is_required: bool = False) -> str:
+    """Returns "" for an optional one that is missing."""
+    found = fields.get(path, "")
+    if len(found) > ID_LENGTH_MAX or (is_required and not found):
+        refuse("FF01" if found else "CH21", fields, path, f"1 to {ID_LENGTH_MAX} characters")
+    return found
+
+
+def read_uetr(fields: Fields, path: str) -> str:
+    """Returns "" if there is none."""
+    found = fields.get(path, "").lower()
+    if found and not UUID4.fullmatch(found):
+        refuse("FF01", fields, path, "a UUID of version 4")
+    return found
+
+
+def read_agent(fields: Fields, *elements: str) -> str:
+    """What identifies the first of these banks that is given; "" if none is. A BIC names a head office with XXX too."""
+    paths = (path for element in elements for path in agent_paths(element))
+    path = next((path for path in paths if fields.get(path)), "")
+    return fields[path].ljust(11, "X") if path.endswith("BICFI") else fields.get(path, "")
+
+
+def is_iban(text: str) -> bool:
+    """By its form and its ISO 13616 check digits."""
+    return bool(_IBAN.fullmatch(text)) and int((text[4:] + text[:4]).translate(_LETTERS_AS_DIGITS)) % 97 == 1
+
+
+def read_account(fields: Fields, element: str) -> str:
+    """The id of an account in the ledger: its IBAN or its other id, verbatim."""
+    iban, other = f"{element}/Id/IBAN", f"{element}/Id/Othr/Id"
+    if iban in fields:
+        if other in fields:
+            refuse("FF01", fields, other, "either that or an IBAN")
+        if not is_iban(fields[iban]):
+            refuse("AC01", fields, iban, "an IBAN with the right check digits, without spaces")
+        return fields[iban]
+    if other not in fields:
+        refuse("CH21", fields, element, "an IBAN or Othr/Id")
+    if not _OTHER_ACCOUNT.fullmatch(fields[other]):
+        refuse("AC01", fields, other, f"1 to {ACCOUNT_LENGTH_MAX} printable ASCII characters without spaces")
+    return fields[other]
+
+
+def read_amount(fields: Fields, path: str) -> tuple[int, str]:
+    """Minor units and currency. Trailing zeros are no decimals: 18.150 EUR is 18.15."""
+    found = _DECIMAL.fullmatch(fields.get(path, ""))
+    if found is None:
+        refuse("AM12", fields, path, "an amount like 1234.50")
+    currency = fields.get(path + "@Ccy", "")
+    places = money.EXPONENTS.get(currency)
+    if places is None:
+        refuse("AM03", fields, path + "@Ccy", "an ISO 4217 currency such as EUR")
+    decimals = (found[2] or "").rstrip("0")
+    if len(decimals) > places:
+        refuse("AM12", fields, path, f"at most {places} decimals in {currency}")
+    amount = int(f"0{found[1]}{decimals.ljust(places, '0')}")
+    if amount >= 10**AMOUNT_DIGITS_MAX:
+        refuse("AM12", fields, path, f"at most {AMOUNT_DIGITS_MAX} digits")
+    return amount, currency
+
+
+def read_number(fields: Fields, path: str) -> Fraction | None:
+    """A count or a control sum, exactly; None if it is no number."""
+    return Fraction(fields[path]) if _DECIMAL.fullmatch(fields.get(path, "")) else None
+
+
+def read_time(fields: Fields, path: str) -> datetime.datetime:
+    """A date is its first moment. Without a zone, it is in this machine's."""
+    found = _DATE.fullmatch(fields.get(path, ""))
+    try:
+        return datetime.datetime.fromisoformat(found[1] + (found[2] or "") if found else "").astimezone()
+    except (ValueError, OverflowError):
+        refuse("DT01", fields, path, "a date like 2026-12-31, or a time like 2026-12-31T09:30:00")
+
+
+def text(value: str, length_max: int = ID_LENGTH_MAX) -> str:
+    """Any text as the content of an element. Characters that XML cannot carry become U+FFFD."""
+    return _SPECIAL.sub(_escape, value[:length_max])
+
+
+def _escape(found: re.Match[str]) -> str:
+    return _ESCAPED.get(found[0], "\ufffd")
+
+
+def optional(element: str, value: str, length_max: int = ID_LENGTH_MAX) -> str:
+    """The element, or nothing for an empty value: no text of ISO 20022 may be empty."""
+    return f"<{element}>{text(value, length_max)}</{element}>" if value else ""
+
+
+def short_id(ledger_id: str) -> str:
+    """An id of the ledger in 34 characters: itself, a UUID without its hyphens, or else its digest."""
+    if len(ledger_id) <= ACCOUNT_LENGTH_MAX:
+        return ledger_id
+    return ledger_id.replace("-", "") if _UUID.fullmatch(ledger_id) else digest(ledger_id)
+
+
+def account_id(account: str) -> str:
+    """The Id element of an account."""
+    if is_iban(account):
+        return f"<Id><IBAN>{account}</IBAN></Id>"
+    return f"<Id><Othr><Id>{text(short_id(account))}</Id></Othr></Id>"
+
+
+def time_text(time_ns: int) -> str:
+    """In UTC, to the second."""
+    return f"{datetime.datetime.fromtimestamp(time_ns // 10**9, tz=datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def opening(name: str) -> str:
+    """The start of a message, up to its Document element."""
+    return f'<?xml version="1.0" encoding="UTF-8"?>\n<Document xmlns="urn:iso:std:iso:20022:tech:xsd:{name}">\n'
