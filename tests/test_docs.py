@@ -231,13 +231,18 @@ def test_the_examples_of_a_page_print_what_they_say(page: Path, cluster: LocalCl
     assert (done.stdout.splitlines(), done.stderr) == (PRINTED.findall(program), "")
 
 
-@pytest.mark.parametrize("page", [ROOT / "README.md", ROOT / "docs/start.md"], ids=name_of)
+@pytest.mark.parametrize(
+    "page", [ROOT / "README.md", ROOT / "docs/start.md", ROOT / "docs/guides/http.md"], ids=name_of
+)
 def test_the_shell_commands_of_a_first_hour_run(page: Path, tmp_path: Path) -> None:
     """A comment says if a command exits with another code than 0, and in quotes what it prints."""
-    lines = [line for block in blocks(page, "sh") for line in block.splitlines() if line.startswith("raftpay ")]
+    shown = [line for block in blocks(page, "sh") for line in block.splitlines()]
+    lines = [line for line in shown if line.startswith(("raftpay ", "curl ")) and "serve" not in line]
+    address = "".join(f"{line.partition('  # ')[0]}; " for line in shown if line.startswith("API="))
     environment = os.environ | {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
 
     def run(line: str) -> subprocess.CompletedProcess[str]:
+        line = line.replace("curl ", f"{address}curl --fail-with-body --noproxy '*' ")
         return subprocess.run(line, shell=True, capture_output=True, text=True, cwd=tmp_path, env=environment)
 
     assert lines

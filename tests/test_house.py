@@ -42,10 +42,11 @@ FLOORS = {
     "ops": 7,
     "sim": 7,
     "raftpay": 7,
-    "local": 8,
-    "drills": 9,
-    "raftpay_cli": 10,
-    "pytest_plugin": 10,
+    "gateway": 8,
+    "local": 9,
+    "drills": 10,
+    "raftpay_cli": 11,
+    "pytest_plugin": 11,
 }
 # Rooms of one floor do not import each other, with these doors as the exceptions.
 SIDE_DOORS = {
@@ -72,6 +73,7 @@ OWNED_LIBRARIES = {
     "crc32c": {"storage", "wire", "archive"},
     "duckdb": {"archive"},
     "numpy": {"archive"},
+    "aiohttp": {"gateway"},
 }
 # Nothing that waits, asks the clock or rolls dice may take part in the books.
 IMPURE_MODULES = {
@@ -287,7 +289,8 @@ def test_only_wire_opens_tcp_connections(house: dict[str, Module]) -> None:
     others = [
         f"{module.path}:{node.lineno}: {node.attr}"
         for module in house.values()
-        if module.room not in ("wire", "sim")
+        # The gateway speaks HTTP, and is no part of a node.
+        if module.room not in ("wire", "sim") and module.name != "raftpay.gateway.server"
         for node in ast.walk(module.tree)
         if isinstance(node, ast.Attribute) and node.attr in opening
     ]

@@ -153,3 +153,15 @@ def data_option(function: Callable[..., int]) -> Callable[..., int]:
         metavar="DIR",
         help="Directory of the local cluster.  [default: that of --config, else ./raftpay-data]",
     )(function)
+
+
+def lineage_option(function: Callable[..., int]) -> Callable[..., int]:
+    """--lineage of the commands that run a gateway."""
+    return click.option(
+        "--lineage",
+        type=click.IntRange(0, 2**64 - 1),
+        default=0,
+        metavar="NUMBER",
+        help="After a restore with loss, the gateway refuses writes. Reconcile, then give the `lineage` of GET "
+        "/v1/cluster here.",
+    )(function)

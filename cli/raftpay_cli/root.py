@@ -41,6 +41,7 @@ SECTIONS: Final = {
         "init": "Create the files for a cluster on several machines.",
         "node": "Run, probe or rebuild one node.",
         "found": "Bootstrap a new cluster (once).",
+        "serve": "Serve the HTTP API and the dashboard.",
         "status": "Show the state of every node, and what needs attention.",
         "doctor": "Find out which node is sick, why, and what to do.",
         "check": "Check that the ledger balances and is the same on every node.",

@@ -1,6 +1,7 @@
 """`raftpay up` and `raftpay down`: a local cluster in the foreground or detached. raftpay.local does the work."""
 
 import asyncio
+import contextlib
 import os
 import shlex
 import subprocess
@@ -18,7 +19,7 @@ from raftpay.errors import LocalClusterError
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster, create_owned
 from raftpay.local.control import Order, send
 from raftpay.local.supervisor import Ending, Supervisor
-from raftpay_cli.command import Command, data_option, pass_settings
+from raftpay_cli.command import Command, data_option, lineage_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, table, word
 from raftpay_cli.settings import DATA_DEFAULT, Settings
@@ -44,14 +45,31 @@ EXIT_CODES: Final = {
 )
 @click.option("--found", is_flag=True, help="Start a new ledger even if DIR/cluster.toml existed before.")
 @click.option("--detach", is_flag=True, help="Leave it running in the background; `raftpay down` stops it.")
+@click.option(
+    "--http-port",
+    type=click.IntRange(1, 65_535),
+    metavar="PORT",
+    help="Of the HTTP API and the dashboard.  [default: as last time, or a free one]",
+)
+@lineage_option
 @pass_settings
 def up(
-    settings: Settings, *, nodes: str | None, data: Path | None, base_port: int | None, found: bool, detach: bool
+    settings: Settings,
+    *,
+    nodes: str | None,
+    data: Path | None,
+    base_port: int | None,
+    found: bool,
+    detach: bool,
+    http_port: int | None,
+    lineage: int,
 ) -> int:
     """Run a local cluster: three or five node processes, their data and logs in one directory.
 
     The first time, DIR/cluster.toml is written with free ports and a new cluster id, and the cluster is bootstrapped.
     After that the file is used as it is, and missing data is an error, never the start of a new ledger.
+
+    It also serves the HTTP API and the dashboard, as `raftpay serve` does; DIR/gateway.url has the address.
 
     Each node appends its log to DIR/n1.log … Ctrl-C stops the nodes cleanly, a second one kills them; they never
     outlive this command. A node that dies by itself is reported, and stays down until `raftpay local start`.
@@ -61,14 +79,22 @@ def up(
     _check_not_running(directory)
     cluster = LocalCluster(directory, nodes=int(nodes) if nodes else None, base_port=base_port, is_new=found)
     if detach:
-        return _detach(settings, cluster)
+        return _detach(
+            settings, cluster, [f"--lineage={lineage}", *([f"--http-port={http_port}"] if http_port else [])]
+        )
+    # Not at the top, because `down` and `--detach` need no HTTP server.
+    from raftpay.local.gateway import LocalGateway  # noqa: PLC0415
+
+    gateway = LocalGateway(cluster, port=http_port, lineage=lineage)
 
     def on_ready(leader: str) -> None:
+        gateway.start()
         _show_ready(settings, cluster, leader, {name: cluster.pid(name) for name in cluster.names})
         say(_what_next(cluster.directory, ending="Ctrl-C here stops the cluster."))
 
     async def supervise() -> Ending:
-        return await Supervisor(cluster, say=say, on_ready=on_ready).run()
+        async with contextlib.aclosing(gateway):
+            return await Supervisor(cluster, say=say, on_ready=on_ready).run()
 
     return settings.settle("The local cluster has run, and was stopped.", EXIT_CODES[asyncio.run(supervise())])
 
@@ -116,6 +142,7 @@ def _show_ready(settings: Settings, cluster: LocalCluster, leader: str, pids: Ma
         "config": str(cluster.config_path),
         "leader": leader,
         "nodes": nodes,
+        "gateway": cluster.gateway_url,
     }
 
     def tables() -> Iterator[Table | Text | str]:
@@ -130,6 +157,7 @@ def _show_ready(settings: Settings, cluster: LocalCluster, leader: str, pids: Ma
         for node in nodes:
             if node["metrics"]:
                 yield Text(f"metrics of {node['name']}: {node['metrics']}")
+        yield f"dashboard and HTTP API: {cluster.gateway_url}"
 
     emit(value, is_json=settings.is_json, table=tables)
     sys.stdout.flush()
@@ -150,7 +178,7 @@ def _what_next(directory: Path, *, ending: str) -> str:
     return "\n".join(lines)
 
 
-def _detach(settings: Settings, cluster: LocalCluster) -> int:
+def _detach(settings: Settings, cluster: LocalCluster, options: list[str]) -> int:
     """Start ourselves again without --detach, in a new session, and wait until the cluster is ready."""
     # Report problems with the directory here rather than in a log.
     cluster.open()
@@ -158,7 +186,7 @@ def _detach(settings: Settings, cluster: LocalCluster) -> int:
     log = cluster.directory / LOG_NAME
     with open(log, "wb", opener=create_owned) as output:
         process = subprocess.Popen(
-            [sys.executable, "-m", "raftpay_cli", "up", "--data", str(cluster.directory)],
+            [sys.executable, "-m", "raftpay_cli", "up", "--data", str(cluster.directory), *options],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

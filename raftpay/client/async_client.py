@@ -143,6 +143,8 @@ class AsyncClient:
     zone: the zone in which this program runs. Queries that any node may answer (see `read`) go to the nodes of that
         zone in turn, and to others only if those fail.
     read: the default for queries: "linearizable", "local", or the age in seconds that an answer may have.
+    lineage: `status().epoch.lineage` as an earlier run of your program saw it. Writes then raise BooksRestored if
+        payments may have been lost since. By default that holds only from the client's first call on.
 
     A refused event raises nothing: check its Outcome. Calls raise NotCommitted (no attempt of this client took effect),
     OutcomeUnknown (it may have taken effect: send it again with the same ids) or Rejected (the request is invalid).
@@ -159,12 +161,13 @@ class AsyncClient:
         token: str = "",
         zone: str = "",
         read: Read = "linearizable",
+        lineage: int | None = None,
     ) -> None:
         self._zone = zone
         self._read = read
         self._addresses: Final = check_addresses(addresses)
         self._router = Router(self._addresses, random.Random())
-        self._known: Final = KnownLedger()
+        self._known: Final = KnownLedger(lineage)
         self._deadline_s = check_deadline(deadline_s)
         self._silence_s_max = check_deadline(silence_s_max)
         if token and certificate is None:

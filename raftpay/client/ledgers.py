@@ -23,9 +23,9 @@ class KnownLedger:
     copy: the lineage of the copy to which all its addresses belong, once that is established.
     """
 
-    def __init__(self) -> None:
-        self.lineage: int | None = None
-        self.copy: int | None = None
+    def __init__(self, lineage: int | None = None) -> None:
+        """lineage: as the caller knows it, which may be that of a copy."""
+        self.lineage = self.copy = lineage
 
     def meet(self, epoch: EpochInfo) -> None:
         if self.lineage is None and epoch.is_open and not self.is_foreign_copy(epoch):

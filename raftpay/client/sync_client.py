@@ -73,6 +73,7 @@ class Client:
         token: str = "",
         zone: str = "",
         read: Read = "linearizable",
+        lineage: int | None = None,
     ) -> None:
         self._client = AsyncClient(
             addresses,
@@ -82,6 +83,7 @@ class Client:
             token=token,
             zone=zone,
             read=read,
+            lineage=lineage,
         )
         # By process id: a fork copies no threads.
         self._runners: Final[dict[int, Runner]] = {}

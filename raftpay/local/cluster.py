@@ -39,6 +39,7 @@ from raftpay.storage.directory import IDENTITY_NAME
 from raftpay.storage.owners import make_folders, open_or_create
 
 CONFIG_NAME: Final = "cluster.toml"
+GATEWAY_URL_NAME: Final = "gateway.url"
 LOCK_NAME: Final = "local.lock"
 # Marks a cluster created here that has not been founded yet, beside its cluster.toml. Without the marker, missing data
 # is lost or unmounted, and no reason to start a new ledger.
@@ -140,6 +141,13 @@ class LocalCluster:
     @property
     def config_path(self) -> Path:
         return self.directory / CONFIG_NAME
+
+    @property
+    def gateway_url(self) -> str:
+        """Where `raftpay up` last served HTTP for this directory; "" if it never has."""
+        with contextlib.suppress(OSError, ValueError):
+            return (self.directory / GATEWAY_URL_NAME).read_text().strip()
+        return ""
 
     @property
     def names(self) -> list[str]:

@@ -7,7 +7,7 @@ and amounts separately.
 """
 
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, Self
 
@@ -139,7 +139,7 @@ class AsyncStatement(Reading):
                 return
 
 
-async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -> AsyncIterator[bytes]:
+async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -> AsyncGenerator[bytes]:
     """A statement as camt.053.001.08 in UTF-8, a page at a time.
 
     Raises ConfigError if ISO 20022 cannot express the currency (before the first piece) or an amount. After any error,

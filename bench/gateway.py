@@ -1,0 +1,155 @@
+"""`python -m bench.gateway`: HTTP against the native protocol, in turns, and what readers of the stream cost the nodes.
+
+The HTTP payers use plain sockets, because an HTTP library would take more of the machine than the gateway.
+"""
+
+import asyncio
+import contextlib
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
+from random import randrange
+
+import msgspec
+
+from bench.cluster import ACCOUNTS, loaded_cluster, processor_s
+from raftpay import AsyncClient, Transfer
+from raftpay.drills.bench.books import account_id
+from raftpay.drills.load import run_load
+from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import LOOPBACK, free_ports
+from raftpay.wire.file_limit import allow_files
+
+ROUNDS, TURN_S = 5, 2.0
+STREAM_PER_S, STREAM_S = 100, 4
+
+Pay = Callable[[list[Transfer]], Awaitable[None]]
+Connect = Callable[[], contextlib.AbstractAsyncContextManager[Pay]]
+
+
+def transfers(count: int) -> list[Transfer]:
+    first = randrange(ACCOUNTS)
+    sides = [((first + 7 * n) % ACCOUNTS, (first + 7 * n + 1) % ACCOUNTS) for n in range(count)]
+    stem = str(uuid.uuid4())[:-4]
+    return [Transfer(f"{stem}{n:04}", account_id(dr), account_id(cr), 100) for n, (dr, cr) in enumerate(sides)]
+
+
+def natively(cluster: LocalCluster) -> Connect:
+    @contextlib.asynccontextmanager
+    async def connect() -> AsyncIterator[Pay]:
+        async def pay(batch: list[Transfer]) -> None:
+            assert await client.create_transfers(batch)
+
+        async with AsyncClient(cluster.addresses) as client:
+            yield pay
+
+    return connect
+
+
+def over_http(port: int) -> Connect:
+    def fields(one: Transfer) -> dict[str, str]:
+        return {"debit_account": one.debit_account, "credit_account": one.credit_account, "amount": str(one.amount)}
+
+    @contextlib.asynccontextmanager
+    async def connect() -> AsyncIterator[Pay]:
+        async def call(line: str, value: object) -> tuple[bytes, bytes]:
+            body = msgspec.json.encode(value)
+            head = (
+                f"{line} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+            )
+            writer.write(f"{head}\r\n\r\n".encode() + body)
+            reply = await reader.readuntil(b"\r\n\r\n")
+            return reply[9:12], await reader.readexactly(int(reply.partition(b"Content-Length: ")[2].split()[0]))
+
+        async def pay(batch: list[Transfer]) -> None:
+            if len(batch) == 1:
+                assert (await call(f"PUT /v1/transfers/{batch[0].id}", fields(batch[0])))[0] == b"201"
+            else:
+                _, reply = await call("POST /v1/batches", {"transfers": [{"id": t.id, **fields(t)} for t in batch]})
+                assert reply.startswith(b'{"refused":0,')
+
+        reader, writer = await asyncio.open_connection(LOOPBACK, port)
+        with contextlib.closing(writer):
+            yield pay
+
+    return connect
+
+
+async def rate(connect: Connect, *, connections: int, batch: int) -> float:
+    async def keep_paying(pay: Pay) -> int:
+        count = 0
+        while time.monotonic() < began + TURN_S:
+            await pay(ready.pop() if ready else transfers(batch))
+            count += batch
+        return count
+
+    ready = [transfers(batch) for _ in range(60 if batch > 1 else 30_000)]
+    async with contextlib.AsyncExitStack() as stack:
+        payers = [await stack.enter_async_context(connect()) for _ in range(connections)]
+        await asyncio.gather(*(pay(transfers(1)) for pay in payers))
+        began = time.monotonic()
+        return sum(await asyncio.gather(*map(keep_paying, payers))) / (time.monotonic() - began)
+
+
+async def stream_cost_s(cluster: LocalCluster, port: int, readers: int) -> float:
+    """The processor time of all nodes for some payments, each of which every reader gets."""
+    count = STREAM_PER_S * STREAM_S
+
+    async def read(reader: asyncio.StreamReader) -> None:
+        seen, last = 0, b""
+        while seen < count:
+            piece = await reader.read(65536)
+            assert piece, "the stream has ended"
+            seen, last = seen + (last + piece).count(b"\ndata: "), piece[-6:]
+
+    async with contextlib.AsyncExitStack() as stack:
+        pay = await stack.enter_async_context(natively(cluster)())
+        reading = []
+        for _ in range(readers):
+            reader, writer = await asyncio.open_connection(LOOPBACK, port)
+            stack.callback(writer.close)
+            writer.write(b"GET /v1/changes/stream?after=end HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            await reader.readuntil(b"\r\n\r\n")
+            reading.append(asyncio.create_task(read(reader)))
+        before = sum(processor_s(cluster, name) for name in cluster.names)
+        for _ in range(count):
+            await asyncio.gather(pay(transfers(1)), asyncio.sleep(1 / STREAM_PER_S))
+        await asyncio.gather(*reading)
+        return sum(processor_s(cluster, name) for name in cluster.names) - before
+
+
+async def compare(cluster: LocalCluster, port: int) -> None:
+    for title, connections, batch in (("64 connections", 64, 1), ("batches of 8,190", 1, BATCH_EVENTS_MAX)):
+        ways = natively(cluster), over_http(port)
+        turns = [[await rate(way, connections=connections, batch=batch) for way in ways] for _ in range(ROUNDS)]
+        native, http = map(statistics.median, zip(*turns, strict=True))
+        print(f"{title}: native {native:,.0f} a second, HTTP {http:,.0f}, ratio {http / native:.2f}", flush=True)
+    turns = [[await stream_cost_s(cluster, port, readers) for readers in (1, 1000)] for _ in range(ROUNDS)]
+    one, many = map(statistics.median, zip(*turns, strict=True))
+    print(f"nodes' processor time: {one:.2f} s with one reader, {many:.2f} s with 1,000, ratio {many / one:.2f}")
+
+
+def main() -> None:
+    allow_files()
+    with tempfile.TemporaryDirectory() as folder, loaded_cluster(Path(folder)) as cluster:
+        (port,) = free_ports(1)
+        options = ["--config", str(cluster.config_path), "--listen", f"{LOOPBACK}:{port}"]
+        with subprocess.Popen(
+            [sys.executable, "-m", "raftpay_cli", "serve", *options], stdout=subprocess.PIPE
+        ) as serve:
+            try:
+                assert serve.stdout is not None
+                serve.stdout.readline()
+                run_load(compare(cluster, port))
+            finally:
+                serve.terminate()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,147 @@
+"""Accounts."""
+
+from typing import Annotated, Literal
+
+from msgspec import UNSET, Meta, UnsetType
+
+from raftpay.errors import OutcomeUnknown
+from raftpay.gateway.asked import Asked, Search, found, judge, read_back
+from raftpay.gateway.fields import (
+    AccountFlagName,
+    Amount,
+    Code,
+    Currency,
+    Key,
+    Metadata,
+    Reference,
+    Value,
+    When,
+    bits_of,
+    last_instant,
+)
+from raftpay.gateway.problems import ProblemError, problem, problem_of, refusal
+from raftpay.gateway.routes import Call, route
+from raftpay.gateway.views import AccountView, BalanceView, PageOf
+from raftpay.ledger import Account, AccountFlag, AccountsQuery, OperatorAction
+from raftpay.ledger.types import METADATA_PAIRS_MAX
+
+
+class NewAccount(Asked, frozen=True):
+    currency: Currency
+    flags: Annotated[
+        tuple[AccountFlagName, ...],
+        Meta(description="Without `debits_must_not_exceed_credits` or an `overdraft_limit` it may go below zero."),
+    ] = ()
+    overdraft_limit: Amount | UnsetType = UNSET
+    code: Code = 0
+    reference: Reference = ""
+    metadata: Metadata = {}
+
+    def event(self, id_: str) -> Account:
+        flags = bits_of(AccountFlag, self.flags)
+        # A limit of 0 must not open an account without any.
+        if self.overdraft_limit is not UNSET:
+            flags |= AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS.value
+        limit = int(self.overdraft_limit or 0)
+        return Account(id_, self.currency, int(self.code), flags, self.reference, limit, metadata=self.metadata or None)
+
+
+class AccountChange(Asked, frozen=True):
+    """Exactly one of these, because each is a change of its own."""
+
+    frozen: bool | UnsetType = UNSET
+    overdraft_limit: Amount | UnsetType = UNSET
+    metadata: (
+        Annotated[
+            dict[Key, Value | None], Meta(max_length=METADATA_PAIRS_MAX, description="Sets keys; null removes one.")
+        ]
+        | UnsetType
+    ) = UNSET
+
+
+class AccountSearch(Search, frozen=True):
+    prefix: Annotated[str, Meta(max_length=64, description="Of the id.")] = ""
+    currency: Currency = ""
+    status: Literal["", "open", "frozen", "closed"] = ""
+    reference: Reference = ""
+
+
+class At(Asked, frozen=True):
+    at: When = ""
+
+
+@route("PUT", "/v1/accounts/{id}", creates=True)
+async def put_account(call: Call, body: NewAccount) -> AccountView:
+    """Open an account."""
+    judge(call, await call.client.create_account(body.event(call.id)))
+    return AccountView.of(await read_back(call.client.lookup_accounts([call.id])))
+
+
+@route("GET", "/v1/accounts/{id}")
+async def get_account(call: Call) -> AccountView:
+    """Get an account with its balances."""
+    return AccountView.of(found(await call.client.lookup_accounts([call.id]), "account", call.id))
+
+
+@route("PATCH", "/v1/accounts/{id}")
+async def change_account(call: Call, body: AccountChange) -> AccountView:
+    """Freeze an account, or change its limit or metadata.
+
+    Metadata needs the role `payer`, the others `controller`.
+    """
+    client = call.client
+    if [body.frozen, body.overdraft_limit, body.metadata].count(UNSET) != 2:
+        raise problem("field", "expected exactly one of frozen, overdraft_limit and metadata: send one at a time")
+    try:
+        if body.metadata is not UNSET:
+            outcome = await client.update_account(call.id, body.metadata)
+        elif body.overdraft_limit is not UNSET:
+            outcome = await client.operate(OperatorAction.SET_OVERDRAFT_LIMIT, call.id, int(body.overdraft_limit))
+        else:
+            outcome = await client.operate(OperatorAction.FREEZE if body.frozen else OperatorAction.UNFREEZE, call.id)
+    except OutcomeUnknown as error:
+        unknown = problem_of(error)
+        unknown.problem.retry = "look_first"
+        raise unknown from error
+    if outcome.result.wire_name == "account_not_found":
+        found([None], "account", call.id)
+    if not outcome.is_ok:
+        raise ProblemError(refusal(outcome.result, spends_id=False))
+    return AccountView.of(await read_back(client.lookup_accounts([call.id])))
+
+
+@route("GET", "/v1/accounts")
+async def list_accounts(call: Call, query: AccountSearch) -> PageOf[AccountView]:
+    """List or search accounts.
+
+    In order of creation. A token that is limited to some accounts must give their `prefix`.
+    """
+    if query.id:
+        query.check_only_ids()
+        return PageOf([AccountView.of(one) for one in await call.client.lookup_accounts(query.id) if one], None)
+    page = await call.client.list_accounts(
+        AccountsQuery(
+            query.prefix,
+            query.currency or None,
+            query.status or None,
+            query.limit,
+            query.cursor,
+            reference=query.reference or None,
+            metadata=query.pair,
+        )
+    )
+    return PageOf([AccountView.of(record) for record in page.items], page.cursor or None)
+
+
+@route("GET", "/v1/accounts/{id}/balance")
+async def get_balance(call: Call, query: At) -> BalanceView:
+    """Get an account's balances at a time.
+
+    A date means its end. Without `at`, now.
+    """
+    time = last_instant(query.at, "at")
+    account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
+    balances = await call.client.balance_at(call.id, time)
+    if balances is None:
+        raise problem("not_found", f"the account {call.id!r} was not open yet at that time")
+    return BalanceView.of(balances, account.currency)

@@ -1,0 +1,68 @@
+"""Many accounts and transfers in one request, each with a result of its own."""
+
+from collections.abc import Sequence
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from raftpay.client import Outcomes
+from raftpay.client.answers import ResultKind
+from raftpay.gateway.api.accounts import NewAccount
+from raftpay.gateway.api.transfers import Movement
+from raftpay.gateway.asked import Asked
+from raftpay.gateway.fields import Id
+from raftpay.gateway.problems import Problem, refusal
+from raftpay.gateway.routes import Call, route
+from raftpay.ledger import BATCH_EVENTS_MAX
+
+
+class BatchAccount(NewAccount, frozen=True, kw_only=True):
+    id: Id
+
+
+class BatchTransfer(Movement, frozen=True, kw_only=True):
+    id: Id
+
+
+class Batch(Asked, frozen=True):
+    accounts: Annotated[list[BatchAccount], Meta(max_length=BATCH_EVENTS_MAX)] = []
+    transfers: Annotated[list[BatchTransfer], Meta(max_length=BATCH_EVENTS_MAX)] = []
+
+
+class ItemResult(Struct, omit_defaults=True, gc=False):
+    id: str
+    result: Annotated[str, Meta(description="`created` and `exists` mean that it is in effect.")]
+    problem: Annotated[Problem | None, Meta(description="Present if it was refused.")] = None
+
+
+class BatchResults(Struct):
+    refused: Annotated[int, Meta(description="How many items were refused.")]
+    accounts: list[ItemResult]
+    transfers: list[ItemResult]
+
+
+def _results(items: Sequence[BatchAccount | BatchTransfer], outcomes: Outcomes[ResultKind]) -> list[ItemResult]:
+    names = {number: outcomes[outcomes.numbers.index(number)].result.wire_name for number in set(outcomes.numbers)}
+    results = [ItemResult(item.id, names[number]) for item, number in zip(items, outcomes.numbers, strict=True)]
+    for place, outcome in outcomes.refused():
+        results[place].problem = refusal(outcome.result, reason=outcome.reason)
+    return results
+
+
+@route("POST", "/v1/batches", is_bulk=True)
+async def post_batch(call: Call, body: Batch) -> BatchResults:
+    """Open accounts and move money in bulk.
+
+    The accounts first, then the transfers, each in order. **200 does not mean that all took effect**: look at
+    `refused` and at each result. After an error, send the same batch again.
+    """
+    accounts: list[ItemResult] = []
+    transfers: list[ItemResult] = []
+    if body.accounts:
+        opened = await call.client.create_accounts([item.event(item.id) for item in body.accounts])
+        accounts = _results(body.accounts, opened)
+    if body.transfers:
+        # Once the accounts are open, no error may say that the request had no effect.
+        events = [item.event(item.id) for item in body.transfers]
+        transfers = _results(body.transfers, await call.client.create_transfers(events, sent_before=bool(accounts)))
+    return BatchResults(sum(item.problem is not None for item in (*accounts, *transfers)), accounts, transfers)

@@ -1,0 +1,84 @@
+"""The ledger's events, in pages and as server-sent events."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Annotated, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta, Struct
+
+from raftpay.errors import ClientError
+from raftpay.gateway.asked import Asked
+from raftpay.gateway.feeds import Events
+from raftpay.gateway.fields import Limit
+from raftpay.gateway.problems import problem_of
+from raftpay.gateway.routes import Call, route
+from raftpay.gateway.views import ChangeView
+
+_EVENT_STREAM: Final = "text/event-stream"
+# Proxies close a connection that is silent for long.
+_SILENCE_S_MAX: Final = 10.0
+
+After = Annotated[str, Meta(max_length=200, description="A cursor, `start` or `end`.", examples=["start"])]
+
+
+class ChangesAfter(Asked, frozen=True):
+    after: After = "start"
+    wait: Annotated[int, Meta(ge=0, le=60, description="If there is no event yet, wait so many seconds for one.")] = 0
+    limit: Limit = 100
+
+
+class StreamAfter(Asked, frozen=True):
+    after: After = "start"
+
+
+class Changes(Struct):
+    items: list[ChangeView]
+    next: Annotated[str, Meta(description="Pass it as `after`. It is never empty.")]
+    is_end: Annotated[bool, Meta(description="There were no further events.")]
+
+
+@route("GET", "/v1/changes")
+async def list_changes(call: Call, query: ChangesAfter) -> Changes:
+    """Read the ledger's events in order.
+
+    A page never ends inside a transaction, so it may exceed `limit`. After a restore with loss an old cursor gives 410.
+    """
+    page = await call.client.changes_page(query.after, wait_s=query.wait, limit=query.limit)
+    return Changes([ChangeView.of(change) for change in page.items], page.cursor, page.is_end)
+
+
+@route("GET", "/v1/changes/stream", gives=_EVENT_STREAM)
+async def stream_changes(call: Call, query: StreamAfter) -> web.StreamResponse:
+    """Follow the ledger's events as server-sent events.
+
+    Each `data` is a ChangeView, and each `id` its cursor. `Last-Event-ID` takes precedence over `after`. An error
+    ends the stream with an event `problem`: connect again with your last id.
+    """
+    after = call.request.headers.get("Last-Event-ID") or query.after
+    if after == "end":
+        # So that nothing is missed that happens after the reply has begun.
+        after = (await call.client.changes_page(after)).cursor
+    async with contextlib.aclosing(call.feeds.follow(call.client, after)) as pages:
+        # A wrong cursor gets a status.
+        first = await anext(pages, Events((), after, is_end=True))
+        with contextlib.suppress(ConnectionError):
+            await call.begin(_EVENT_STREAM)
+            await _send(call, first, pages)
+    return call.stream
+
+
+async def _send(call: Call, first: Events, pages: AsyncIterator[Events]) -> None:
+    clock = asyncio.get_running_loop().time
+    # An id alone tells a reader where to resume, even if no event comes.
+    await call.write(b"%bid: %b\n\n" % (b"".join(first.frames), first.cursor.encode()))
+    sent_at = clock()
+    try:
+        async for events in pages:
+            if events.frames or clock() - sent_at > _SILENCE_S_MAX:
+                await call.write(b"".join(events.frames) or b"id: %b\n\n" % events.cursor.encode())
+                sent_at = clock()
+    except ClientError as error:
+        await call.write(b"event: problem\ndata: %b\n\n" % msgspec.json.encode(problem_of(error).problem))

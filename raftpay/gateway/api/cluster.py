@@ -1,0 +1,115 @@
+"""The cluster as a whole: its nodes, the doctor's findings, and the trial balance."""
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from raftpay.gateway.fields import Decimals, Sum, Timestamp, timestamp_of
+from raftpay.gateway.routes import Call, route
+from raftpay.health.findings import Diagnosis
+from raftpay.health.observed import Observed
+from raftpay.payments.money import exponent_of
+
+
+class NodeView(Struct, omit_defaults=True):
+    """A member. One that does not answer has only the first five fields."""
+
+    name: str
+    address: str
+    zone: str
+    is_voter: bool
+    role: Annotated[str, Meta(description="`leader`, `follower`, `candidate`, or `unreachable`.")]
+    version: str | None = None
+    term: int | None = None
+    applied_index: int | None = None
+    lag: Annotated[int | None, Meta(description="Committed log entries that it has not applied yet.")] = None
+    uptime_s: float | None = None
+
+
+class ClusterView(Struct):
+    """What the node that is furthest ahead knows. Where no node answers, its fields are null."""
+
+    id: str | None
+    leader: str | None
+    takes_payments: bool
+    lineage: Annotated[str | None, Meta(description="Changes with each restore that may have lost payments.")]
+    accounts: int | None
+    transfers: int | None
+    holds: Annotated[int | None, Meta(description="That are open.")]
+    backup_age_s: Annotated[float | None, Meta(description="What a restore would lack; null without a backup.")]
+    time: Timestamp
+    nodes: list[NodeView]
+
+
+class Totals(Struct):
+    currency: str
+    decimals: Decimals
+    accounts: int
+    debits_pending: Sum
+    debits_posted: Sum
+    credits_pending: Sum
+    credits_posted: Sum
+    is_balanced: bool
+
+
+class TrialBalanceView(Struct):
+    items: list[Totals]
+
+
+def _node_view(node: Observed, commit_index: int) -> NodeView:
+    status = node.status
+    if status is None:
+        return NodeView(node.name, node.address, node.zone, node.is_voter, "unreachable")
+    lag = max(0, commit_index - status.applied_index)
+    details = status.role, status.version, status.term, status.applied_index, lag, status.uptime_s
+    return NodeView(node.name, node.address, node.zone, node.is_voter, *details)
+
+
+@route("GET", "/v1/cluster")
+async def get_cluster(call: Call) -> ClusterView:
+    """Get the nodes, the leader, and the age of the backup."""
+    nodes, diagnosis = await call.doctors.examine(call.client)
+    statuses = [node.status for node in nodes if node.status is not None]
+    best = max(statuses, key=lambda status: (status.term, status.commit_index), default=None)
+    leader = next((status for status in statuses if status.name == diagnosis.leader), None)
+    backups = [status.shipping for status in statuses if status.shipping is not None]
+    shipping = [info for info in backups if info.is_shipping]
+    return ClusterView(
+        id=best.cluster_id if best else None,
+        leader=diagnosis.leader,
+        takes_payments=bool(leader and leader.is_ready and leader.epoch.is_open and not leader.refusal),
+        lineage=str(best.epoch.lineage) if best else None,
+        accounts=best.accounts if best else None,
+        transfers=best.transfers if best else None,
+        holds=best.pendings if best else None,
+        backup_age_s=max((info.behind_s for info in shipping or backups), default=None),
+        time=timestamp_of(int(diagnosis.time_s * 10**9)),
+        nodes=[_node_view(node, best.commit_index if best else 0) for node in nodes],
+    )
+
+
+@route("GET", "/v1/findings")
+async def get_findings(call: Call) -> Diagnosis:
+    """Get what `raftpay doctor` says."""
+    return (await call.doctors.examine(call.client))[1]
+
+
+@route("GET", "/v1/trial-balance")
+async def get_trial_balance(call: Call) -> TrialBalanceView:
+    """Get the totals over all accounts, by currency."""
+    lines = (await call.client.trial_balance()).totals
+    return TrialBalanceView(
+        [
+            Totals(
+                line.currency,
+                exponent_of(line.currency),
+                line.accounts,
+                str(line.debits_pending),
+                str(line.debits_posted),
+                str(line.credits_pending),
+                str(line.credits_posted),
+                line.is_balanced,
+            )
+            for line in lines
+        ]
+    )

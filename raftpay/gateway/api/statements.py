@@ -1,0 +1,108 @@
+"""Statements: the transfers that moved money, each with the balance after it."""
+
+import contextlib
+import re
+from typing import Annotated, Final, Literal
+
+from aiohttp import web
+from msgspec import Meta, Struct
+
+from raftpay.errors import ClientError, ConfigError
+from raftpay.gateway.api.transfers import Period
+from raftpay.gateway.asked import Asked, found
+from raftpay.gateway.fields import Decimals, Sum, When, first_instant, last_instant
+from raftpay.gateway.problems import problem
+from raftpay.gateway.routes import XML, Call, route
+from raftpay.gateway.views import TransferView
+from raftpay.ledger import AccountQuery, TransferFlag
+from raftpay.ops import statement
+from raftpay.payments.money import exponent_of
+
+# The time of the last line, the opening and closing balance, the balance so far, and the ledger's own cursor.
+_CURSOR: Final = re.compile(r"([0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(.+)")
+_MOVES_NOTHING: Final = TransferFlag.PENDING.value | TransferFlag.VOID_PENDING.value
+
+
+class StatementLine(Struct, gc=False):
+    direction: Literal["debit", "credit"]
+    counterparty: str
+    balance: Annotated[str, Meta(description="After this line, in minor units.")]
+    transfer: TransferView
+
+
+class StatementPage(Struct):
+    account_id: str
+    currency: str
+    decimals: Decimals
+    opening_balance: Sum
+    closing_balance: Sum
+    items: list[StatementLine]
+    next: Annotated[str | None, Meta(description="The `cursor` of the next page; null at the end.")]
+
+
+class Between(Asked, frozen=True, rename={"since": "from", "until": "to"}):
+    since: When = ""
+    until: When = ""
+
+
+def _period(query: Period | Between) -> statement.Period:
+    period = statement.Period(first_instant(query.since, "from"), last_instant(query.until, "to"))
+    if period.last < period.first:
+        raise problem("field", "to: found a time before `from`, expected a later one", field="to")
+    return period
+
+
+@route("GET", "/v1/accounts/{id}/statement")
+async def get_statement(call: Call, query: Period) -> StatementPage:
+    """Get a page of an account's statement.
+
+    The first page fixes the closing balance: later transfers are not part of the statement.
+    """
+    period = _period(query)
+    account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
+    if not query.cursor:
+        whole = await statement.AsyncStatement.open(call.client, account, period)
+        end, opening, closing = whole.closing.timestamp, whole.opening.balance, whole.closing.balance
+        balance, cursor = closing if query.newest_first else opening, ""
+    elif parts := _CURSOR.fullmatch(query.cursor):
+        (end, opening, closing, balance), cursor = map(int, parts.groups()[:4]), parts[5]
+    else:
+        raise problem("field", "cursor: expected the `next` of the previous page", field="cursor")
+    page = await call.client.account_transfers(
+        AccountQuery(call.id, period.first, end, limit=query.limit, newest_first=query.newest_first, cursor=cursor)
+    )
+    lines = []
+    for transfer in (one for one in page.items if not one.flags & _MOVES_NOTHING):
+        is_debit = transfer.debit_account == call.id
+        change = -transfer.amount if is_debit else transfer.amount
+        after = balance if query.newest_first else balance + change
+        balance = balance - change if query.newest_first else after
+        counterparty = transfer.credit_account if is_debit else transfer.debit_account
+        lines.append(
+            StatementLine("debit" if is_debit else "credit", counterparty, str(after), TransferView.of(transfer))
+        )
+    following = f"{end}_{opening}_{closing}_{balance}_{page.cursor}" if page.cursor else None
+    decimals = exponent_of(account.currency)
+    return StatementPage(call.id, account.currency, decimals, str(opening), str(closing), lines, following)
+
+
+@route("GET", "/v1/accounts/{id}/camt053", gives=XML)
+async def get_camt053(call: Call, query: Between) -> web.StreamResponse:
+    """Get an account's whole statement as ISO 20022 camt.053.
+
+    If the cluster fails on the way, the connection is cut, and the document is not well-formed.
+    """
+    account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
+    async with contextlib.aclosing(statement.camt053(call.client, account, _period(query))) as pieces:
+        try:
+            first = await anext(pieces)
+        except ConfigError as error:
+            raise problem("field", str(error), field="id") from error
+        try:
+            await call.begin(XML)
+            await call.write(first)
+            async for piece in pieces:
+                await call.write(piece)
+        except (ClientError, ConfigError, ConnectionError):
+            call.abort()
+    return call.stream

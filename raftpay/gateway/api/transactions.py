@@ -1,0 +1,80 @@
+"""Transactions: several transfers under one id, all or none."""
+
+from typing import Annotated
+
+from msgspec import UNSET, Meta, UnsetType
+
+from raftpay.gateway.api.transfers import Movement
+from raftpay.gateway.asked import Asked, found, judge, read_back
+from raftpay.gateway.fields import Id, Metadata, SignedAmount
+from raftpay.gateway.problems import ProblemError
+from raftpay.gateway.routes import Call, route
+from raftpay.gateway.views import TransactionView
+from raftpay.ledger import Condition, Transaction
+from raftpay.ledger.types import AMOUNT_MAX, CONDITIONS_MAX, LEGS_MAX
+
+
+class Leg(Movement, frozen=True, kw_only=True):
+    """A transfer of any kind. Without an id it is named after the transaction: ID/0, ID/1, …"""
+
+    id: Id | UnsetType = UNSET
+
+
+class BalanceCondition(Asked, frozen=True):
+    """Bounds on an account's balance after the legs. Give at least one."""
+
+    account_id: Id
+    balance_min: SignedAmount | UnsetType = UNSET
+    balance_max: SignedAmount | UnsetType = UNSET
+    with_holds: Annotated[bool, Meta(description="They must also hold however its open holds end.")] = False
+
+
+class NewTransaction(Asked, frozen=True):
+    legs: Annotated[list[Leg], Meta(min_length=1, max_length=LEGS_MAX)]
+    conditions: Annotated[list[BalanceCondition], Meta(max_length=CONDITIONS_MAX)] = []
+    metadata: Annotated[Metadata, Meta(description="Every leg gets these pairs too.")] = {}
+
+
+class Reversal(Asked, frozen=True):
+    metadata: Metadata = {}
+
+
+def _bound(text: str | UnsetType) -> int | None:
+    return None if text is UNSET else max(int(text), -AMOUNT_MAX - 1)
+
+
+async def _make(call: Call, transaction: Transaction) -> TransactionView:
+    outcome = await call.client.create_transaction(transaction)
+    try:
+        judge(call, outcome)
+    except ProblemError as error:
+        places = {"legs": outcome.leg, "conditions": outcome.condition}
+        error.problem.field = next((f"{name}[{at}]" for name, at in places.items() if at is not None), "")
+        raise
+    return TransactionView.of(await read_back(call.client.lookup_transactions([transaction.id])))
+
+
+@route("PUT", "/v1/transactions/{id}", creates=True)
+async def put_transaction(call: Call, body: NewTransaction) -> TransactionView:
+    """Make several transfers, all or none.
+
+    The legs may be in different currencies. A refusal names the leg or condition in `field`.
+    """
+    legs = [leg.event(leg.id or "") for leg in body.legs]
+    conditions = [
+        Condition(one.account_id, _bound(one.balance_min), _bound(one.balance_max), one.with_holds)
+        for one in body.conditions
+    ]
+    return await _make(call, Transaction(call.id, legs, conditions, body.metadata or None))
+
+
+@route("GET", "/v1/transactions/{id}")
+async def get_transaction(call: Call) -> TransactionView:
+    """Get a transaction with its legs."""
+    return TransactionView.of(found(await call.client.lookup_transactions([call.id]), "transaction", call.id))
+
+
+@route("POST", "/v1/transactions/{id}/reverse", creates=True)
+async def reverse_transaction(call: Call, key: str, body: Reversal) -> TransactionView:
+    """Undo a transaction as a whole."""
+    return await _make(call, Transaction(key, metadata=body.metadata or None, reverses=call.id))

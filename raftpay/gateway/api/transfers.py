@@ -1,0 +1,236 @@
+"""Transfers and holds. Posts, voids and reversals are transfers too, with ids of their own."""
+
+from typing import Annotated, Literal
+
+from msgspec import UNSET, Meta, UnsetType
+
+from raftpay.gateway.asked import Asked, Paged, Search, found, judge, read_back
+from raftpay.gateway.fields import (
+    Amount,
+    Code,
+    Currency,
+    Id,
+    Metadata,
+    Reference,
+    TransferFlagName,
+    When,
+    Whole,
+    bits_of,
+    first_instant,
+    last_instant,
+)
+from raftpay.gateway.problems import problem
+from raftpay.gateway.routes import Call, route
+from raftpay.gateway.views import PageOf, TransferView
+from raftpay.ledger import AccountQuery, Page, Transfer, TransferFlag, TransferQuery, TransferRecord
+
+Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a hold expires; 0 for never.")]
+Checked = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
+
+
+class NewTransfer(Asked, frozen=True):
+    debit_account: Id
+    credit_account: Id
+    amount: Amount
+    currency: Checked | UnsetType = UNSET
+    reference: Reference = ""
+    metadata: Metadata = {}
+    code: Code = 0
+    flags: tuple[Literal["balancing_debit", "balancing_credit"], ...] = ()
+
+
+class NewHold(Asked, frozen=True):
+    debit_account: Id
+    credit_account: Id
+    amount: Amount
+    currency: Checked | UnsetType = UNSET
+    timeout_s: Timeout = 0
+    reference: Reference = ""
+    metadata: Metadata = {}
+    code: Code = 0
+    flags: tuple[
+        Literal["maker_only", "balancing_debit", "balancing_credit", "closing_debit", "closing_credit"], ...
+    ] = ()
+
+
+class Settlement(Asked, frozen=True):
+    """Of a hold, or of a transfer to reverse."""
+
+    amount: Annotated[Amount, Meta(description="Minor units. Without it, all.")] | UnsetType = UNSET
+    reference: Reference = ""
+    metadata: Metadata = {}
+
+
+class Movement(Asked, frozen=True, kw_only=True):
+    """Any kind of transfer. A post, void or reversal has its flag and a `target_id`, and needs no accounts."""
+
+    debit_account: Id | UnsetType = UNSET
+    credit_account: Id | UnsetType = UNSET
+    amount: Amount | UnsetType = UNSET
+    currency: Checked | UnsetType = UNSET
+    flags: tuple[TransferFlagName, ...] = ()
+    target_id: Id | UnsetType = UNSET
+    timeout_s: Timeout = 0
+    reference: Reference = ""
+    metadata: Metadata = {}
+    code: Code = 0
+
+    def event(self, id_: str) -> Transfer:
+        return Transfer(
+            id_,
+            self.debit_account or "",
+            self.credit_account or "",
+            None if self.amount is UNSET else int(self.amount),
+            int(self.code),
+            bits_of(TransferFlag, self.flags) if self.flags else 0,
+            self.reference,
+            self.currency or "",
+            self.target_id or "",
+            int(self.timeout_s),
+            metadata=self.metadata or None,
+        )
+
+
+class Period(Paged, frozen=True, rename={"since": "from", "until": "to"}):
+    since: When = ""
+    until: When = ""
+    newest_first: bool = False
+
+
+class OfAccount(Period, frozen=True):
+    direction: Literal["", "debit", "credit"] = ""
+
+
+class TransferSearch(Search, frozen=True, rename={"since": "from", "until": "to"}):
+    reference: Reference = ""
+    currency: Currency = ""
+    since: When = ""
+    until: When = ""
+    newest_first: bool = False
+
+
+def _event(id_: str, body: NewTransfer | NewHold, flags: int = 0, timeout_s: int = 0) -> Transfer:
+    return Transfer(
+        id_,
+        body.debit_account,
+        body.credit_account,
+        int(body.amount),
+        int(body.code),
+        flags | bits_of(TransferFlag, body.flags),
+        body.reference,
+        body.currency or "",
+        timeout_s=timeout_s,
+        metadata=body.metadata or None,
+    )
+
+
+async def _make(call: Call, transfer: Transfer) -> TransferView:
+    judge(call, await call.client.create_transfer(transfer))
+    return TransferView.of(await read_back(call.client.lookup_transfers([transfer.id])))
+
+
+async def _settle(call: Call, key: str, body: Settlement, flag: TransferFlag) -> TransferView:
+    amount = None if body.amount is UNSET else int(body.amount)
+    event = Transfer(key, "", "", amount, 0, flag.value, body.reference, "", call.id, metadata=body.metadata or None)
+    return await _make(call, event)
+
+
+@route("PUT", "/v1/transfers/{id}", creates=True)
+async def put_transfer(call: Call, body: NewTransfer) -> TransferView:
+    """Move money."""
+    return await _make(call, _event(call.id, body))
+
+
+@route("POST", "/v1/transfers", creates=True)
+async def post_transfer(call: Call, key: str, body: NewTransfer) -> TransferView:
+    """Move money, with the id in a header."""
+    return await _make(call, _event(key, body))
+
+
+@route("GET", "/v1/transfers/{id}")
+async def get_transfer(call: Call) -> TransferView:
+    """Get a transfer or a hold.
+
+    A 404 does not prove that an earlier request has failed. Only sending that request again settles it.
+    """
+    return TransferView.of(found(await call.client.lookup_transfers([call.id]), "transfer", call.id))
+
+
+@route("POST", "/v1/transfers/{id}/reverse", creates=True)
+async def reverse_transfer(call: Call, key: str, body: Settlement) -> TransferView:
+    """Send a transfer back, whole or in part."""
+    return await _settle(call, key, body, TransferFlag.REVERSAL)
+
+
+@route("PUT", "/v1/holds/{id}", creates=True)
+async def put_hold(call: Call, body: NewHold) -> TransferView:
+    """Reserve money."""
+    return await _make(call, _event(call.id, body, TransferFlag.PENDING.value, int(body.timeout_s)))
+
+
+@route("GET", "/v1/holds/{id}")
+async def get_hold(call: Call) -> TransferView:
+    """Get a hold with its `pending_status`."""
+    record = found(await call.client.lookup_transfers([call.id]), "hold", call.id)
+    if not record.pending_status:
+        raise problem("not_found", f"{call.id!r} is a transfer, not a hold")
+    return TransferView.of(record)
+
+
+@route("POST", "/v1/holds/{id}/post", creates=True)
+async def post_hold(call: Call, key: str, body: Settlement) -> TransferView:
+    """Capture a hold, whole or in part.
+
+    The rest is released.
+    """
+    return await _settle(call, key, body, TransferFlag.POST_PENDING)
+
+
+@route("POST", "/v1/holds/{id}/void", creates=True)
+async def void_hold(call: Call, key: str, body: Settlement) -> TransferView:
+    """Release a hold."""
+    return await _settle(call, key, body, TransferFlag.VOID_PENDING)
+
+
+@route("GET", "/v1/transfers")
+async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferView]:
+    """List or search transfers.
+
+    `reference` and `metadata` use an index, and match exactly.
+    """
+    if query.id:
+        query.check_only_ids()
+        return _page_of(Page([record for record in await call.client.lookup_transfers(query.id) if record]))
+    asked = TransferQuery(
+        reference=query.reference or None,
+        currency=query.currency or None,
+        time_from=first_instant(query.since, "from"),
+        time_to=last_instant(query.until, "to"),
+        limit=query.limit,
+        newest_first=query.newest_first,
+        cursor=query.cursor,
+        metadata=query.pair,
+    )
+    return _page_of(await call.client.query_transfers(asked))
+
+
+@route("GET", "/v1/accounts/{id}/transfers")
+async def list_account_transfers(call: Call, query: OfAccount) -> PageOf[TransferView]:
+    """List an account's transfers and holds."""
+    asked = AccountQuery(
+        call.id,
+        first_instant(query.since, "from"),
+        last_instant(query.until, "to"),
+        direction=query.direction,
+        limit=query.limit,
+        newest_first=query.newest_first,
+        cursor=query.cursor,
+    )
+    page = await call.client.account_transfers(asked)
+    if not page.items:
+        found(await call.client.lookup_accounts([call.id]), "account", call.id)
+    return _page_of(page)
+
+
+def _page_of(page: Page[TransferRecord]) -> PageOf[TransferView]:
+    return PageOf([TransferView.of(record) for record in page.items], page.cursor or None)

@@ -1,0 +1,76 @@
+"""What several routes are asked alike, and how they read back what they have created."""
+
+from collections.abc import Awaitable
+from typing import Annotated, TypeVar
+
+from msgspec import Meta, Struct
+
+from raftpay.client import Outcome
+from raftpay.errors import ClientError
+from raftpay.gateway.fields import Cursor, Id, Limit
+from raftpay.gateway.problems import ProblemError, problem, refusal
+from raftpay.gateway.routes import REPLAYED, Call
+from raftpay.ledger import Result
+
+Record = TypeVar("Record")
+
+
+class Asked(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
+    """A body or a query. A mistyped field is refused, never ignored."""
+
+
+class Paged(Asked, frozen=True):
+    limit: Limit = 100
+    cursor: Cursor = ""
+
+
+class Search(Paged, frozen=True):
+    id: Annotated[
+        list[Id],
+        Meta(
+            max_length=100, description="Only these; repeatable, and without other filters. Also for the ids . and .."
+        ),
+    ] = []
+    metadata: Annotated[str, Meta(pattern="^[^=]+=", description="KEY=VALUE", examples=["order=1001"])] = ""
+
+    @property
+    def pair(self) -> dict[str, str] | None:
+        key, _, value = self.metadata.partition("=")
+        return {key: value} if key else None
+
+    def check_only_ids(self) -> None:
+        if self != type(self)(id=self.id, limit=self.limit):
+            raise problem("field", "id: found other filters beside it, expected it alone", field="id")
+
+
+def found(records: list[Record | None], what: str, id_: str) -> Record:
+    """The record of a lookup of one id."""
+    if records[0] is None:
+        raise problem("not_found", f"there is no {what} {id_!r}, or your token may not see it")
+    return records[0]
+
+
+async def read_back(lookup: Awaitable[list[Record | None]]) -> Record:
+    """The record of an event that is in effect. The outcome alone has neither the amount moved nor the first time."""
+    try:
+        (record,) = await lookup
+    except ClientError as error:
+        raise _unread(error.args[0]) from error
+    if record is None:
+        raise _unread("it was not found")
+    return record
+
+
+def judge(call: Call, outcome: Outcome[Result]) -> None:
+    """Sets the status of a reply to a creation, or raises its refusal."""
+    if not outcome.is_ok:
+        raise ProblemError(refusal(outcome.result, reason=outcome.reason))
+    if outcome.result.wire_name == "created":
+        call.status = 201
+    else:
+        call.headers[REPLAYED] = "true"
+
+
+def _unread(why: object) -> ProblemError:
+    """A refusal here would be read as "it did not happen"."""
+    return problem("outcome_unknown", f"it was accepted, but cannot be read back: {why}. Send the same request again")

@@ -1,0 +1,131 @@
+"""The native clients of a gateway. It has no rights of its own: each token gets its own clients, and the nodes judge.
+
+A native client stops writing after a restore that may have lost payments, because it remembers the lineage of its
+ledger. A gateway would forget that in a restart, so it never learns one: a write is for the lineage that its caller
+names, or else for the one that the operator gave.
+"""
+
+import asyncio
+from collections import Counter, OrderedDict
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from raftpay.client import AsyncClient
+from raftpay.errors import Rejected
+from raftpay.gateway.door import FailedLogins
+from raftpay.gateway.limits import Limits
+from raftpay.gateway.problems import ProblemError, problem
+from raftpay.gateway.routes import LINEAGE
+
+_LOGINS_AT_ONCE: Final = 4
+
+
+def restored(known: int) -> ProblemError:
+    return problem(
+        "restored",
+        f"this write is for lineage {known}, but the ledger has another: it was restored, and acknowledged "
+        "payments may be missing, or it is a test copy. Find out what is missing (`raftpay reconcile`). Then send the "
+        f"`lineage` of GET /v1/cluster in the header {LINEAGE}, or have the gateway started with --lineage",
+    )
+
+
+class Clients:
+    """nodes_ca: None for a cluster without TLS, whose one token is ""."""
+
+    def __init__(self, addresses: Sequence[str], nodes_ca: Path | None, limits: Limits) -> None:
+        self._addresses, self._nodes_ca, self._limits = addresses, nodes_ca, limits
+        # By token and lineage (None for reading), the least recently used first.
+        self._clients: OrderedDict[tuple[str, int | None], AsyncClient] = OrderedDict()
+        # The requests in progress on each, and those that are to be closed after their last.
+        self._uses: Counter[AsyncClient] = Counter()
+        self._dropped: set[AsyncClient] = set()
+        self._closing: set[asyncio.Task[None]] = set()
+        self._failed = FailedLogins(limits)
+        self._logins = asyncio.Semaphore(_LOGINS_AT_ONCE)
+
+    def _try_get(self, token: str, lineage: int | None) -> AsyncClient | None:
+        client = self._clients.get((token, lineage))
+        if client is not None:
+            self._clients.move_to_end((token, lineage))
+        return client
+
+    async def reader(self, token: str, *, source: str) -> AsyncClient:
+        """source: the caller's address. Raises ProblemError or ClientError, as does `writer`."""
+        return self._try_get(token, None) or await self._log_in(token, source)
+
+    async def writer(self, token: str, lineage: int, *, reader: AsyncClient) -> AsyncClient:
+        if client := self._try_get(token, lineage):
+            return client
+        # The nodes would refuse as well. This spares them a connection for each number that a caller makes up.
+        epoch = (await reader.status()).epoch
+        if epoch.is_open and epoch.lineage != lineage:
+            raise restored(lineage)
+        return self._try_get(token, lineage) or self._keep(token, lineage, self._new(token, lineage))
+
+    def forget(self, token: str) -> None:
+        """The nodes no longer accept it."""
+        for key in [key for key in self._clients if key[0] == token]:
+            self._drop(self._clients.pop(key))
+
+    def hold(self, client: AsyncClient) -> None:
+        """Keeps it open until `release`."""
+        self._uses[client] += 1
+
+    def release(self, client: AsyncClient) -> None:
+        self._uses[client] -= 1
+        if not self._uses[client]:
+            del self._uses[client]
+            if client in self._dropped:
+                self._drop(client)
+
+    async def close(self) -> None:
+        await asyncio.gather(*(client.close() for client in (*self._clients.values(), *self._dropped)), *self._closing)
+
+    def _drop(self, client: AsyncClient) -> None:
+        if client in self._uses:
+            self._dropped.add(client)
+            return
+        self._dropped.discard(client)
+        self._closing.add(task := asyncio.create_task(client.close()))
+        task.add_done_callback(self._closing.discard)
+
+    async def _log_in(self, token: str, source: str) -> AsyncClient:
+        if self._nodes_ca is None:
+            return self._keep(token, None, self._new(token, None))
+        self._failed.check(source)
+        try:
+            async with asyncio.timeout(2 * self._limits.deadline_s), self._logins:
+                # Either may have changed while this one waited for its turn.
+                self._failed.check(source)
+                return self._try_get(token, None) or await self._try_token(token, source)
+        except TimeoutError:
+            raise problem("unavailable", "the nodes did not judge the token in time. Send the request again") from None
+
+    async def _try_token(self, token: str, source: str) -> AsyncClient:
+        client = self._new(token, None)
+        try:
+            await client.status()
+        except BaseException as error:
+            await client.close()
+            if isinstance(error, Rejected):
+                self._failed.add(source)
+            raise
+        if other := self._try_get(token, None):
+            self._drop(client)
+        return other or self._keep(token, None, client)
+
+    def _new(self, token: str, lineage: int | None) -> AsyncClient:
+        return AsyncClient(
+            self._addresses,
+            deadline_s=self._limits.deadline_s,
+            certificate=self._nodes_ca,
+            token=token,
+            lineage=lineage,
+        )
+
+    def _keep(self, token: str, lineage: int | None, client: AsyncClient) -> AsyncClient:
+        self._clients[token, lineage] = client
+        if len(self._clients) > self._limits.clients_max:
+            self._drop(self._clients.popitem(last=False)[1])
+        return client

@@ -1,0 +1,68 @@
+"""Who may come in. With TLS the nodes judge each token; without it they serve everybody on this machine.
+
+So without TLS the danger is a web page in a browser on this machine. It cannot hide where it comes from: `Origin`
+names it, and if it has pointed its own name at 127.0.0.1, `Host` does. With tokens neither matters, because a browser
+adds no token by itself.
+"""
+
+import re
+import time
+from collections import OrderedDict
+from typing import Final
+
+from aiohttp import web
+
+from raftpay.addresses import is_loopback
+from raftpay.gateway.limits import Limits
+from raftpay.gateway.problems import problem
+
+_BEARER: Final = re.compile(r"(?i:bearer) +([!-~]{1,256})")
+_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z.]+))(?::[0-9]{1,5})?")
+_SOURCES_MAX: Final = 10_000
+
+
+def token_of(request: web.BaseRequest) -> str:
+    found = _BEARER.fullmatch(request.headers.get("Authorization", ""))
+    if found is None:
+        raise problem("token", "expected the header `Authorization: Bearer TOKEN`. `raftpay access add` makes a token")
+    return found[1]
+
+
+def check_local(request: web.BaseRequest) -> None:
+    host = request.headers.get("Host", "localhost").lower()
+    found = _HOST.fullmatch(host)
+    if found is None or not is_loopback(found[1] or found[2]):
+        raise problem(
+            "foreign_page",
+            f"found Host {host[:80]!r}, expected localhost or a loopback address: this cluster has no TLS and no "
+            "tokens, so it serves only programs on this machine",
+        )
+    origin = request.headers.get("Origin")
+    is_foreign = origin is not None and origin.lower() != f"{request.scheme}://{host}"
+    # Images and scripts are fetched without an Origin. A link that somebody follows is harmless.
+    is_embedded = request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
+    if is_foreign or (is_embedded and request.headers.get("Sec-Fetch-Mode") != "navigate"):
+        raise problem("foreign_page", "a page of another origin may not use this gateway: call it from your server")
+
+
+class FailedLogins:
+    """Counts wrong tokens by the address that they came from, because each costs a node a TLS handshake."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        # When each source's period ends, and its failures in it.
+        self._counts: OrderedDict[str, tuple[float, int]] = OrderedDict()
+
+    def check(self, source: str) -> None:
+        ends_at, count = self._counts.get(source, (0.0, 0))
+        left_s = int(ends_at - time.monotonic() + 1)
+        if count >= self._limits.failed_logins_max and left_s > 0:
+            detail = f"{count} wrong tokens came from {source}, so new ones are not tried for {left_s} s"
+            raise problem("failed_logins", detail, headers={"Retry-After": str(left_s)})
+
+    def add(self, source: str) -> None:
+        now = time.monotonic()
+        ends_at, count = self._counts.pop(source, (0.0, 0))
+        self._counts[source] = (ends_at, count + 1) if now < ends_at else (now + self._limits.failed_logins_s, 1)
+        if len(self._counts) > _SOURCES_MAX:
+            self._counts.popitem(last=False)

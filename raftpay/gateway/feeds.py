@@ -1,0 +1,162 @@
+"""One tail of the change stream for all readers with the same token, so that more readers cost the nodes nothing.
+
+The tail's latest pages stay in memory, encoded once. A reader whose cursor is among them is served from there. One
+that is further behind reads from the nodes until it has caught up, and shares those pages with readers at the same
+cursor. Nothing is queued for a reader, so a slow one holds no memory and delays nobody.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Sequence
+from copy import copy
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from raftpay.client import AsyncClient
+from raftpay.errors import ClientError, NotCommitted
+from raftpay.gateway.views import ChangeView
+from raftpay.ledger import ChangePage
+
+KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
+OLDER_PAGES_MAX: Final = 16
+# A reader hears something at least this often, and a revoked token is noticed as soon.
+PULSE_S: Final = 2.0
+_LINGER_S: Final = 10.0
+_encode: Final = msgspec.json.Encoder().encode
+
+
+@dataclass(frozen=True, slots=True)
+class Events:
+    """Consecutive events as server-sent events. cursor: after the last. is_end: there were no more."""
+
+    frames: Sequence[bytes]
+    cursor: str
+    is_end: bool
+
+
+def _encoded(page: ChangePage) -> Events:
+    frames = [b"id: %b\ndata: %b\n\n" % (one.cursor.encode(), _encode(ChangeView.of(one))) for one in page.items]
+    return Events(frames, page.cursor, page.is_end)
+
+
+class _Feed:
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self._loop = asyncio.get_running_loop()
+        # What follows each cursor that the tail has passed: a page, from which event on.
+        self._after: dict[str, tuple[Events, int]] = {}
+        # The cursors and the bytes of each of those pages.
+        self._pages: deque[tuple[list[str], int]] = deque()
+        self._kept_bytes = 0
+        # Pages behind the tail by their cursor, and those of them that have arrived.
+        self._older: dict[str, asyncio.Task[Events]] = {}
+        self._older_kept: deque[str] = deque()
+        self._end = ""
+        self._step = asyncio.Event()
+        self._failure: ClientError | None = None
+        self._read_at = self._loop.time()
+        self.tail: Final = self._loop.create_task(self._follow())
+        self.tail.add_done_callback(lambda _: self._step.set())
+
+    async def _follow(self) -> None:
+        try:
+            self._end = (await self._client.changes_page("end")).cursor
+            self._wake()
+            while self._loop.time() - self._read_at < _LINGER_S:
+                self._keep(await self._client.changes_page(self._end, wait_s=PULSE_S))
+                self._wake()
+        except ClientError as error:
+            self._failure = error
+
+    def _wake(self) -> None:
+        self._step.set()
+        self._step = asyncio.Event()
+
+    def _keep(self, page: ChangePage) -> None:
+        if page.cursor == self._end:
+            return
+        events = _encoded(page)
+        cursors = [self._end, *(one.cursor for one in page.items if one.cursor != page.cursor)]
+        self._after.update((cursor, (events, offset)) for offset, cursor in enumerate(cursors))
+        self._end = page.cursor
+        # Pages in which a token sees nothing take memory too.
+        size = sum(map(len, events.frames)) + 1024
+        self._pages.append((cursors, size))
+        self._kept_bytes += size
+        while self._kept_bytes > KEPT_BYTES_MAX and len(self._pages) > 1:
+            cursors, size = self._pages.popleft()
+            self._kept_bytes -= size
+            for cursor in cursors:
+                del self._after[cursor]
+
+    async def wait_step(self, cursor: str) -> None:
+        """Until the tail has read once more, unless it has passed the cursor or ended."""
+        if cursor not in self._after and not self.tail.done():
+            await self._step.wait()
+
+    async def read(self, after: str) -> Events:
+        """What follows the cursor now; nothing at the end. Raises ClientError."""
+        self._read_at = self._loop.time()
+        if not self._end:
+            await self.wait_step(after)
+        if self.tail.done():
+            raise copy(self._failure or NotCommitted("the gateway has stopped following the ledger"))
+        if after == self._end:
+            return Events((), after, is_end=True)
+        if after in self._after:
+            events, offset = self._after[after]
+            return Events(events.frames[offset:], events.cursor, is_end=False)
+        task = self._older.get(after)
+        if task is None:
+            task = self._older[after] = self._loop.create_task(self._read_older(after))
+            task.add_done_callback(lambda _: self._trim(after))
+        return await asyncio.shield(task)
+
+    async def _read_older(self, after: str) -> Events:
+        return _encoded(await self._client.changes_page(after))
+
+    def _trim(self, after: str) -> None:
+        """Only a page before the end is the same when it is read again."""
+        task = self._older[after]
+        if task.cancelled() or task.exception() or task.result().is_end:
+            del self._older[after]
+        else:
+            self._older_kept.append(after)
+            if len(self._older_kept) > OLDER_PAGES_MAX:
+                del self._older[self._older_kept.popleft()]
+
+
+class Feeds:
+    """The feeds of one gateway, by client. One ends a while after its last reader."""
+
+    def __init__(self) -> None:
+        self._feeds: dict[AsyncClient, _Feed] = {}
+        self._is_ended = False
+
+    async def follow(self, client: AsyncClient, after: str) -> AsyncGenerator[Events]:
+        """The events after a cursor or "start"; at the end none, every few seconds. Raises ClientError."""
+        while not self._is_ended:
+            feed = self._feed(client)
+            events = await feed.read(after)
+            yield events
+            after = events.cursor
+            if events.is_end:
+                await feed.wait_step(after)
+
+    def _feed(self, client: AsyncClient) -> _Feed:
+        feed = self._feeds.get(client)
+        if feed is None or feed.tail.done():
+            feed = self._feeds[client] = _Feed(client)
+            feed.tail.add_done_callback(lambda _: self._feeds.get(client) is feed and self._feeds.pop(client))
+        return feed
+
+    def end(self) -> None:
+        self._is_ended = True
+        for feed in self._feeds.values():
+            feed.tail.cancel()
+
+    async def close(self) -> None:
+        self.end()
+        await asyncio.gather(*(feed.tail for feed in self._feeds.values()), return_exceptions=True)

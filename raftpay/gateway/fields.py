@@ -1,0 +1,94 @@
+"""The JSON forms of single values. Amounts are strings, because JavaScript's numbers end at 2^53."""
+
+import time
+from functools import lru_cache
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta
+
+from raftpay.gateway.problems import problem
+from raftpay.ledger import TIME_MAX, AccountFlag, TransferFlag
+from raftpay.ledger.types import (
+    CODE_MAX,
+    CURRENCY_LENGTH_MAX,
+    ID_LENGTH_MAX,
+    METADATA_KEY_LENGTH_MAX,
+    METADATA_PAIRS_MAX,
+    METADATA_VALUE_LENGTH_MAX,
+    REFERENCE_LENGTH_MAX,
+)
+from raftpay.times import Time, parse_time
+
+Id = Annotated[str, Meta(pattern=rf"^[!-~]{{1,{ID_LENGTH_MAX}}}\Z")]
+Amount = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z", description="Minor units.", examples=["1234"])]
+SignedAmount = Annotated[str, Meta(pattern=r"^(0|-?[1-9][0-9]{0,18})\Z", description="Minor units.")]
+Sum = Annotated[str, Meta(description="Minor units.")]
+Currency = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
+Decimals = Annotated[int, Meta(description="Of the currency, by ISO 4217; 0 if that gives it none.")]
+# For JSON, 7.0 is an integer too.
+Whole = Annotated[float, Meta(multiple_of=1, extra_json_schema={"type": "integer"})]
+Code = Annotated[Whole, Meta(ge=0, le=CODE_MAX, description="A category of your own.")]
+Reference = Annotated[str, Meta(max_length=REFERENCE_LENGTH_MAX)]
+Key = Annotated[str, Meta(min_length=1, max_length=METADATA_KEY_LENGTH_MAX)]
+Value = Annotated[str, Meta(max_length=METADATA_VALUE_LENGTH_MAX)]
+Metadata = Annotated[dict[Key, Value], Meta(max_length=METADATA_PAIRS_MAX)]
+Timestamp = Annotated[str, Meta(description="RFC 3339 in UTC, with nanoseconds.")]
+When = Annotated[
+    str, Meta(description="An ISO 8601 date or time; UTC unless it has an offset.", examples=["2026-01-31T12:00:00Z"])
+]
+Cursor = Annotated[str, Meta(description="The `next` of the previous page.")]
+Limit = Annotated[int, Meta(ge=1, le=1000, description="Items in a page, at most.")]
+
+AccountFlagName = Literal["debits_must_not_exceed_credits", "credits_must_not_exceed_debits", "closed", "linked"]
+TransferFlagName = Literal[
+    "pending",
+    "post_pending",
+    "void_pending",
+    "reversal",
+    "balancing_debit",
+    "balancing_credit",
+    "closing_debit",
+    "closing_credit",
+    "maker_only",
+    "linked",
+]
+
+_NANOSECONDS: Final = 10**9
+
+
+def bits_of(kind: type[AccountFlag | TransferFlag], names: tuple[str, ...]) -> int:
+    return sum({kind[name.upper()].value for name in names})
+
+
+@lru_cache(maxsize=1024)
+def names_of(kind: type[AccountFlag | TransferFlag], bits: int) -> tuple[str, ...]:
+    return tuple(name.lower() for name, flag in kind.__members__.items() if bits & flag)
+
+
+def timestamp_of(time_ns: int) -> str:
+    return f"{_second(time_ns // _NANOSECONDS)}.{time_ns % _NANOSECONDS:09d}Z"
+
+
+@lru_cache(maxsize=64)
+def _second(time_s: int) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(time_s))
+
+
+def first_instant(text: str, field: str) -> int:
+    """Nanoseconds; 0 for ""."""
+    return min(max(_parse(text, field).start, 0), TIME_MAX) if text else 0
+
+
+def last_instant(text: str, field: str) -> int:
+    """A date includes its whole day. TIME_MAX for ""."""
+    if not text:
+        return TIME_MAX
+    start, end = _parse(text, field)
+    return min(max(start, end - 1, 0), TIME_MAX)
+
+
+def _parse(text: str, field: str) -> Time:
+    try:
+        return parse_time(text[:100])
+    except ValueError as error:
+        raise problem("field", f"{field}: {error}. In a URL, write + as %2B", field=field) from error

@@ -1,0 +1,169 @@
+"""Takes a request through the door to its route, and turns every ending into a reply. server.py calls it."""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+from urllib.parse import unquote
+
+import msgspec
+from aiohttp import web
+
+from raftpay.errors import BooksRestored, ClientError
+from raftpay.gateway import door, reading
+from raftpay.gateway.api import ROUTES
+from raftpay.gateway.asked import Asked
+from raftpay.gateway.clients import Clients, restored
+from raftpay.gateway.doctors import Doctors
+from raftpay.gateway.feeds import Feeds
+from raftpay.gateway.limits import Limits
+from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem, problem_of
+from raftpay.gateway.routes import HEADERS, LINEAGE, Call, Route
+from raftpay.gateway.site import Site
+
+_log: Final = logging.getLogger("raftpay.gateway")
+_encode: Final = msgspec.json.Encoder().encode
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """addresses: of the nodes' client ports. nodes_ca: their CA; None for a cluster without TLS.
+
+    lineage: the one that writes are for, unless their callers name another.
+    """
+
+    addresses: Sequence[str]
+    nodes_ca: Path | None = None
+    lineage: int = 0
+    limits: Limits = field(default_factory=Limits)
+
+
+class Gateway:
+    """One worker's handler of requests. more_routes: besides the API's; `raftpay up` adds those for testers."""
+
+    def __init__(self, options: Options, more_routes: Sequence[Route] = ()) -> None:
+        self.options: Final = options
+        self._clients = Clients(options.addresses, options.nodes_ca, options.limits)
+        self._feeds, self._doctors = Feeds(), Doctors()
+        self._site = Site(has_tokens=options.nodes_ca is not None)
+        self._routes: dict[str, dict[str, Route]] = {}
+        for route in (*ROUTES, *more_routes):
+            self._routes.setdefault(route.path, {})[route.method] = route
+        self._held_bytes = 0
+
+    async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
+        try:
+            return await self._answer(request)
+        except ProblemError as error:
+            return _reply_of(error)
+        except Exception:  # noqa: BLE001 - the end of this request's task
+            _log.exception("%s %s failed", request.method, request.raw_path[:200])
+            return _reply_of(problem("internal", "a fault of the gateway, which its log describes"))
+
+    def end_streams(self) -> None:
+        self._feeds.end()
+
+    async def close(self) -> None:
+        await self._feeds.close()
+        await self._clients.close()
+
+    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        if self.options.nodes_ca is None:
+            door.check_local(request)
+        path = request.raw_path.partition("?")[0]
+        if not path.startswith("/v1/"):
+            return self._site.reply(request.method, path)
+        route, id_ = self._find(request.method, path)
+        token = "" if self.options.nodes_ca is None else door.token_of(request)
+        lineage = None if route.method == "GET" else reading.lineage_of(request, self.options.lineage)
+        try:
+            # Before the body is read, so that strangers cannot fill the memory.
+            reader = await self._clients.reader(token, source=request.remote or "")
+            call = Call(request, id_ and reading.check_id(id_, "id"), reader, self._feeds, self._doctors)
+            reply = await self._run(route, call, token, lineage)
+        except ClientError as error:
+            raise self._problem_of(error, token, lineage) from error
+        if isinstance(reply, web.StreamResponse):
+            return reply
+        return web.Response(
+            body=_encode(reply), status=call.status, headers={"Content-Type": route.gives, **HEADERS, **call.headers}
+        )
+
+    def _find(self, method: str, path: str) -> tuple[Route, str]:
+        """By the path as it was sent, because an id may contain an encoded slash."""
+        methods, id_ = self._routes.get(path) if "{" not in path else None, ""
+        segments = path.split("/")
+        if methods is None and len(segments) > 3 and segments[3]:
+            id_, segments[3] = unquote(segments[3]), "{id}"
+            methods = self._routes.get("/".join(segments))
+        if methods is None:
+            raise problem("not_found", f"there is no route {path[:200]!r}: see /docs. In an id, write a slash as %2F")
+        if method not in methods:
+            allowed = ", ".join(methods)
+            raise problem("method", f"found {method}, expected {allowed}", headers={"Allow": allowed})
+        return methods[method], id_
+
+    async def _run(self, route: Route, call: Call, token: str, lineage: int | None) -> object:
+        length = self._reserve(call.request, route)
+        self._clients.hold(call.client)
+        try:
+            given = await self._read(call.request, route)
+            if lineage is not None:
+                reader, call.client = call.client, await self._clients.writer(token, lineage, reader=call.client)
+                self._clients.hold(call.client)
+                self._clients.release(reader)
+                call.headers[LINEAGE] = str(lineage)
+            return await route.handler(call, **given)
+        finally:
+            self._held_bytes -= length
+            self._clients.release(call.client)
+
+    def _bytes_max(self, route: Route) -> int:
+        return self.options.limits.bulk_bytes_max if route.is_bulk else self.options.limits.body_bytes_max
+
+    def _reserve(self, request: web.BaseRequest, route: Route) -> int:
+        """Counts the body as held, and returns its bytes."""
+        if "body" not in route.types:
+            return 0
+        limits, length = self.options.limits, reading.length_of(request, route, self._bytes_max(route))
+        # Small requests go on while large ones are turned away.
+        if self._held_bytes + length > limits.held_bytes_max - (limits.bulk_bytes_max if route.is_bulk else 0):
+            raise problem("unavailable", "the gateway is busy with other requests. Send the same request again")
+        self._held_bytes += length
+        return length
+
+    async def _read(self, request: web.BaseRequest, route: Route) -> dict[str, object]:
+        """The handler's arguments."""
+        given: dict[str, object] = {}
+        if "key" in route.types:
+            given["key"] = reading.key_of(request)
+        if "query" in route.types:
+            given["query"] = reading.query_of(request, route.types["query"])
+        elif request.query_string:
+            reading.query_of(request, Asked)
+        if "body" in route.types:
+            data = await reading.read_body(request, self._bytes_max(route), self.options.limits.body_s_max)
+            given["body"] = data if route.decoder is None else reading.decode_body(data, route.decoder)
+        return given
+
+    def _problem_of(self, error: ClientError, token: str, lineage: int | None) -> ProblemError:
+        found = problem_of(error)
+        if found.problem.code == "token":
+            self._clients.forget(token)
+        if lineage is not None and BooksRestored in (type(error), type(error.__cause__)):
+            found.problem.detail = restored(lineage).problem.detail
+        return found
+
+
+def _reply_of(error: ProblemError) -> web.Response:
+    found = error.problem
+    headers = {"Content-Type": PROBLEM_JSON, **HEADERS}
+    if found.retry == "same_id":
+        headers["Retry-After"] = "1"
+    if found.code == "token":
+        headers["WWW-Authenticate"] = "Bearer"
+    reply = web.Response(body=_encode(found), status=found.status, headers={**headers, **error.headers})
+    if found.code in ("slow_request", "limit"):
+        reply.force_close()
+    return reply

@@ -1,0 +1,124 @@
+"""The OpenAPI 3.1 document, made from the routes and their types."""
+
+import inspect
+from collections.abc import Sequence
+from http import HTTPStatus
+from typing import Any, Final
+
+import msgspec
+
+import raftpay
+from raftpay.gateway.fields import Id
+from raftpay.gateway.problems import KINDS, PROBLEM_JSON, Problem
+from raftpay.gateway.routes import IDEMPOTENCY_KEY, JSON, LINEAGE, REPLAYED, Route
+
+Json = dict[str, Any]  # Any: whatever JSON can represent
+
+_ABOUT: Final = """\
+A payments ledger.
+
+**The id is the idempotency key, for ever.** Choose it before the first attempt, and send the same request until the \
+ledger has answered: it takes effect at most once, through any gateway. In a path, percent-encode the id.
+
+**Amounts** are strings of minor units: `"1234"` with `decimals: 2` is 12.34. **Times** are RFC 3339.
+
+**Errors** are RFC 9457 problems. Go by their `happened` and `retry`. A request without a reply has an unknown \
+outcome: send it again.
+
+**Pages** have `items` and `next`. Pass `next` as `cursor` until it is null: a page can be empty before the end."""
+_LINEAGE: Final = {
+    "name": LINEAGE,
+    "in": "header",
+    "description": "The value in the reply to an earlier write. If the ledger has since been restored with a loss of "
+    "payments, the write is refused as `restored`.",
+    "schema": {"type": "string", "pattern": "^[0-9]{1,20}$"},
+}
+_KEY: Final = "The id of what is created, such as a UUID. Send the same one with every retry."
+_LEDGER_CODES: Final = {409: "a refusal that spends the id", 422: "a refusal of what can never succeed"}
+
+
+def document(routes: Sequence[Route], *, has_tokens: bool) -> Json:
+    routes = [route for route in routes if route.is_described]
+    kinds = [Id, Problem, *(kind for route in routes for name, kind in route.types.items() if _is_json(route, name))]
+    schemas, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
+    schema_of = dict(zip(kinds, schemas, strict=True))
+    paths: dict[str, Json] = {}
+    for route in routes:
+        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, schema_of, components)
+    for route in routes:
+        components.pop(getattr(route.types.get("query"), "__name__", ""), None)
+    whole = {
+        "openapi": "3.1.0",
+        "info": {"title": "raftpay", "version": raftpay.__version__, "description": _ABOUT},
+        "paths": paths,
+        "security": [{"token": []}] if has_tokens else [],
+        "components": {
+            "schemas": components,
+            "responses": {str(status): _problem(status, schema_of[Problem]) for status in _statuses()},
+            "securitySchemes": {
+                "token": {"type": "http", "scheme": "bearer", "description": "From `raftpay access add`."}
+            },
+        },
+    }
+    # In Python `$` lets a final newline through, and other languages have no `\Z`.
+    return msgspec.json.decode(msgspec.json.encode(whole).replace(rb'\\Z"', b'$"'), type=Json)
+
+
+def _is_json(route: Route, name: str) -> bool:
+    return name == "query" or {"body": route.takes, "return": route.gives}.get(name) == JSON
+
+
+def _statuses() -> list[int]:
+    return sorted({status for status, _, _ in KINDS.values()} - {HTTPStatus.METHOD_NOT_ALLOWED})
+
+
+def _problem(status: int, schema: Json) -> Json:
+    codes = [f"`{code}`" for code, kind in KINDS.items() if kind[0] == status]
+    codes += [_LEDGER_CODES[status]] if status in _LEDGER_CODES else []
+    return {"description": ", or ".join(codes), "content": {PROBLEM_JSON: {"schema": schema}}}
+
+
+def _operation(route: Route, schema_of: dict[object, Json], components: dict[str, Json]) -> Json:
+    def content(name: str, media_type: str) -> Json:
+        return {media_type: {"schema": schema_of[route.types[name]] if media_type == JSON else {"type": "string"}}}
+
+    summary, _, description = (inspect.getdoc(route.handler) or "").partition("\n\n")
+    reply = content("return", route.gives)
+    responses: Json = {"200": {"description": "OK", "content": reply}}
+    if route.creates:
+        replayed = {REPLAYED: {"schema": {"const": "true"}}}
+        responses["200"] = {"description": "Created by an earlier request", "headers": replayed, "content": reply}
+        responses["201"] = {"description": "Created", "content": reply}
+    responses |= {str(status): {"$ref": f"#/components/responses/{status}"} for status in _statuses()}
+    for status, meaning in route.other_replies.items():
+        as_problem = _problem(status, schema_of[Problem])["content"] if status in _statuses() else {}
+        responses[str(status)] = {"description": meaning, "content": reply | as_problem}
+    operation: Json = {
+        "operationId": route.handler.__name__,
+        "tags": [route.handler.__module__.rpartition(".")[2]],
+        "summary": summary.removesuffix("."),
+        "description": description,
+        "parameters": _parameters(route, schema_of[Id], components),
+        "responses": responses,
+    }
+    if "body" in route.types:
+        operation["requestBody"] = {"required": True, "content": content("body", route.takes)}
+    return operation
+
+
+def _parameters(route: Route, id_schema: Json, components: dict[str, Json]) -> list[Json]:
+    parameters: list[Json] = []
+    if "{id}" in route.path:
+        parameters.append({"name": "id", "in": "path", "required": True, "schema": id_schema})
+    if "key" in route.types:
+        parameters.append(
+            {"name": IDEMPOTENCY_KEY, "in": "header", "required": True, "description": _KEY, "schema": id_schema}
+        )
+    if route.method != "GET":
+        parameters.append(_LINEAGE)
+    if "query" in route.types:
+        for name, schema in components[route.types["query"].__name__]["properties"].items():
+            parameters.append(
+                {"name": name, "in": "query", "description": schema.get("description", ""), "schema": schema}
+            )
+    return parameters

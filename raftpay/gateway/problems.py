@@ -1,0 +1,128 @@
+"""Errors as RFC 9457 problems, which say whether it happened and how to retry.
+
+1. `happened` is about the payment, not about one request. A gateway cannot know what was sent through another one, so
+   only the ledger's answer for the id, or a request that no gateway would take, gives `no`.
+2. Only a refusal that has spent the id says `new_id`. Any other advice to change the id could pay twice.
+"""
+
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown, RaftpayError, Rejected
+from raftpay.ledger import Result, ResultClass
+
+PROBLEM_JSON: Final = "application/problem+json"
+_DUPLICATION: Final = "AM05"
+
+Happened = Annotated[
+    Literal["no", "not_this_time", "unknown"],
+    Meta(
+        description="`no`: it has not taken effect, and will not as sent. `not_this_time`: this request had no "
+        "effect, but an earlier one with the same id may have. `unknown`: it may have taken effect, or still may."
+    ),
+]
+Retry = Annotated[
+    Literal["same_id", "new_id", "look_first", "never"],
+    Meta(
+        description="`same_id`: send the same request again. `new_id`: the id is spent; another attempt needs a new "
+        "one. `look_first`: get the resource and compare, before you send anything else. `never`: correct the "
+        "request first, and keep its id."
+    ),
+]
+
+
+class Problem(Struct, kw_only=True, omit_defaults=True):
+    """An error, as in RFC 9457."""
+
+    title: str
+    status: int
+    detail: Annotated[str, Meta(description="What was found, and what to do.")]
+    code: Annotated[str, Meta(description="Stable: the name of a ledger result, or of a gateway error.")]
+    happened: Happened
+    retry: Retry
+    field: Annotated[str, Meta(description="The parameter or body field at fault, if known.")] = ""
+    reason: Annotated[str, Meta(description="With `id_already_failed`: the code of the first refusal.")] = ""
+    iso_reason: Annotated[str, Meta(description="The ISO 20022 status reason, if one fits.")] = ""
+
+
+# The gateway's own errors: status, happened, retry.
+KINDS: Final[dict[str, tuple[int, Happened, Retry]]] = {
+    "malformed": (400, "no", "never"),
+    "token": (401, "not_this_time", "never"),
+    "role": (403, "not_this_time", "never"),
+    "foreign_page": (403, "not_this_time", "never"),
+    "not_found": (404, "not_this_time", "never"),
+    "method": (405, "not_this_time", "never"),
+    "slow_request": (408, "not_this_time", "same_id"),
+    "restored": (409, "not_this_time", "never"),
+    "cursor": (410, "not_this_time", "never"),
+    "limit": (413, "not_this_time", "never"),
+    "media_type": (415, "not_this_time", "never"),
+    "field": (422, "not_this_time", "never"),
+    "failed_logins": (429, "not_this_time", "same_id"),
+    "internal": (500, "unknown", "same_id"),
+    "unsupported": (501, "not_this_time", "never"),
+    "unavailable": (503, "not_this_time", "same_id"),
+    "outcome_unknown": (504, "unknown", "same_id"),
+}
+
+
+class ProblemError(RaftpayError):
+    """Ends a request with a problem."""
+
+    def __init__(self, problem: Problem, headers: Mapping[str, str] | None = None) -> None:
+        super().__init__(problem.detail)
+        self.problem, self.headers = problem, headers or {}
+
+
+def problem(code: str, detail: str, *, field: str = "", headers: Mapping[str, str] | None = None) -> ProblemError:
+    """One of the gateway's own errors."""
+    status, happened, retry = KINDS[code]
+    title = HTTPStatus(status).phrase
+    return ProblemError(
+        Problem(title=title, status=status, detail=detail, code=code, happened=happened, retry=retry, field=field),
+        headers,
+    )
+
+
+def refusal(result: Result, *, reason: Result | None = None, field: str = "", spends_id: bool = True) -> Problem:
+    """The ledger's refusal. reason: why the id failed the first time."""
+    is_state = result.result_class is ResultClass.STATE
+    status = HTTPStatus.CONFLICT if is_state else HTTPStatus.UNPROCESSABLE_ENTITY
+    # Something did take effect under this id, and may be the very payment that its sender means.
+    is_taken = result.iso_reason == _DUPLICATION and not is_state
+    return Problem(
+        title=status.phrase,
+        status=status.value,
+        detail=result.sentence if reason is None else f"{result.sentence} The first answer was: {reason.sentence}",
+        code=result.wire_name,
+        happened="not_this_time" if is_taken else "no",
+        retry="look_first" if is_taken else "new_id" if is_state and spends_id else "never",
+        field=field,
+        reason="" if reason is None else reason.wire_name,
+        iso_reason=_iso_reason(reason or result),
+    )
+
+
+def _iso_reason(result: Result) -> str:
+    # Its code, "duplication", would read as paid.
+    return "" if result.wire_name == "id_already_failed" else result.iso_status_reason or ""
+
+
+def problem_of(error: ClientError) -> ProblemError:
+    """What a client's error means over HTTP."""
+    if isinstance(error, OutcomeUnknown):
+        if not isinstance(error.__cause__, Rejected):
+            return problem("outcome_unknown", str(error))
+        # Sending it again would meet the same refusal for ever.
+        refused = problem_of(error.__cause__)
+        refused.problem.happened = "unknown"
+        refused.problem.detail += ". An earlier attempt got no answer, and may have happened"
+        return refused
+    if isinstance(error, NotCommitted):
+        return problem("unavailable", f"{error.args[0]}. Send the same request again")
+    assert isinstance(error, Rejected)
+    return problem(error.code if error.code in KINDS else "field", str(error), field=error.field)

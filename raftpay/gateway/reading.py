@@ -1,0 +1,171 @@
+"""Reads the parts of a request, strictly: what two programs could understand differently is refused."""
+
+import asyncio
+import json
+import re
+from functools import cache
+from typing import Any, Final, TypeVar, get_origin
+
+import msgspec
+from aiohttp import web
+
+from raftpay.gateway.problems import ProblemError, problem
+from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, Route
+from raftpay.ledger.types import ID_LENGTH_MAX
+
+_ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
+_QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
+_PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place>.*)`)?", re.DOTALL)
+_NAMED: Final = re.compile(r"(?:missing required|unknown) field `(.*)`", re.DOTALL)
+_AMOUNTS: Final = ("amount", "overdraft_limit", "balance_min", "balance_max")
+_SHOWN_LENGTH_MAX: Final = 200
+
+Query = TypeVar("Query", bound=msgspec.Struct)
+
+
+def check_id(text: str, field: str) -> str:
+    if not _ID.fullmatch(text):
+        expected = f"1 to {ID_LENGTH_MAX} printable ASCII characters without spaces"
+        raise problem("malformed", f"{field}: found {text[:80]!r}, expected {expected}", field=field)
+    return text
+
+
+def key_of(request: web.BaseRequest) -> str:
+    """The id of what a POST creates. It may be quoted, as in the IETF's draft."""
+    given = request.headers.getall(IDEMPOTENCY_KEY, [])
+    if len(given) != 1:
+        raise problem(
+            "malformed",
+            f"found {len(given)} {IDEMPOTENCY_KEY} headers, expected one: the id of the new transfer, such as a UUID. "
+            "Send the same one with every retry",
+            field=IDEMPOTENCY_KEY,
+        )
+    quoted = _QUOTED.fullmatch(given[0])
+    return check_id(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else given[0], IDEMPOTENCY_KEY)
+
+
+def lineage_of(request: web.BaseRequest, default: int) -> int:
+    given = request.headers.get(LINEAGE)
+    if given is None:
+        return default
+    if not re.fullmatch("[0-9]{1,20}", given):
+        raise problem("malformed", f"{LINEAGE}: found {given[:40]!r}, expected the value of a reply", field=LINEAGE)
+    return min(int(given), 2**64 - 1)
+
+
+def query_of(request: web.BaseRequest, kind: type[Query]) -> Query:
+    """An unknown parameter is refused: a mistyped filter would otherwise match everything."""
+    types = _types_of(kind)
+    values: dict[str, object] = {}
+    for name in request.query:
+        texts = request.query.getall(name)
+        if name not in types:
+            known = ", ".join(types) or "none"
+            raise problem("malformed", f"found the parameter {name[:80]!r}; this route takes: {known}", field=name[:80])
+        if types[name] is list:
+            values[name] = texts
+        elif len(texts) > 1:
+            raise problem("malformed", f"{name} is given {len(texts)} times, expected once", field=name)
+        else:
+            values[name] = _typed(texts[0], types[name])
+    try:
+        return msgspec.convert(values, kind)
+    except msgspec.ValidationError as error:
+        raise _malformed(error) from error
+
+
+@cache
+def _types_of(kind: type[msgspec.Struct]) -> dict[str, type]:
+    bare = {field.encode_name: getattr(field.type, "__origin__", field.type) for field in msgspec.structs.fields(kind)}
+    return {name: get_origin(kind) or kind for name, kind in bare.items()}
+
+
+def _typed(text: str, kind: type) -> object:
+    if kind is int and re.fullmatch("-?[0-9]{1,18}", text):
+        return int(text)
+    return {"true": True, "false": False}.get(text, text) if kind is bool else text
+
+
+def length_of(request: web.BaseRequest, route: Route, bytes_max: int) -> int:
+    """The most that the body can take. Refuses what the headers show to be unacceptable, before it is read."""
+    given = request.headers.get("Content-Type", "")
+    media_type, _, parameters = given.lower().partition(";")
+    if media_type.strip() != route.takes:
+        # Also a guard: a foreign page can send forms and plain text without asking, but not these types.
+        detail = (
+            f"found Content-Type {given[:80]!r}, expected {route.takes}. With curl: -H 'Content-Type: {route.takes}'"
+        )
+        raise problem("media_type", detail)
+    if route.decoder and "charset" in parameters and not re.search("utf-?8", parameters):
+        raise problem("media_type", f"found Content-Type {given[:80]!r}, expected UTF-8")
+    if request.headers.get("Content-Encoding", "identity") != "identity":
+        raise problem("media_type", "found a Content-Encoding, expected an uncompressed body")
+    length = request.content_length
+    if length is not None and length > bytes_max:
+        raise _too_large(bytes_max)
+    return bytes_max if length is None else length
+
+
+async def read_body(request: web.BaseRequest, bytes_max: int, timeout_s: float) -> bytes:
+    try:
+        if request.content.is_eof():
+            data = request.content.read_nowait()
+        else:
+            async with asyncio.timeout(timeout_s):
+                data = await _wait_body(request, bytes_max)
+    except TimeoutError:
+        raise problem("slow_request", f"the body did not arrive within {timeout_s:g} s") from None
+    except (web.RequestPayloadError, ConnectionError) as error:
+        raise problem("slow_request", "the body was cut short, or its framing is broken") from error
+    if len(data) > bytes_max:
+        raise _too_large(bytes_max)
+    return data
+
+
+async def _wait_body(request: web.BaseRequest, bytes_max: int) -> bytes:
+    if request.headers.get("Expect", "").lower() == "100-continue" and request.transport is not None:
+        request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+    data = bytearray()
+    while len(data) <= bytes_max and (piece := await request.content.readany()):
+        data += piece
+    return bytes(data)
+
+
+def _too_large(bytes_max: int) -> ProblemError:
+    return problem("limit", f"the body has more than {bytes_max:,} bytes, the limit of this route: send less at once")
+
+
+def _once(pairs: list[tuple[str, Any]]) -> None:  # Any: not looked at
+    if len(dict(pairs)) < len(pairs):
+        seen: set[str] = set()
+        twice = next(name for name, _ in pairs if name in seen or seen.add(name))[:80]  # type: ignore[func-returns-value]
+        raise problem("malformed", f"the key {twice!r} stands twice in one object, expected once", field=twice)
+
+
+_check_keys: Final = json.JSONDecoder(object_pairs_hook=_once).decode
+
+
+def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:  # Any: the route's type
+    """The types admit no unknown fields, so they also limit the depth."""
+    try:
+        body = decoder.decode(data)
+        _check_keys(data.decode())
+    except msgspec.ValidationError as error:
+        raise _malformed(error) from error
+    except ValueError as error:
+        raise problem("malformed", f"the body is not JSON in UTF-8: {error}") from error
+    return body
+
+
+def _malformed(error: msgspec.ValidationError) -> ProblemError:
+    found = _PLACE.fullmatch(str(error))
+    assert found is not None
+    what, place = found["what"], found["place"] or ""
+    if named := _NAMED.search(what):
+        place = f"{place}.{named[1]}".lstrip(".")
+    elif place.endswith(_AMOUNTS):
+        what = 'expected a string of minor units, such as "1234" for 12.34 EUR'
+    elif "!-~" in what:
+        what = f"expected 1 to {ID_LENGTH_MAX} printable ASCII characters without spaces"
+    place, what = place[:_SHOWN_LENGTH_MAX], what[:_SHOWN_LENGTH_MAX].replace("\\Z", "$")
+    return problem("malformed", f"{place}: {what}" if place else what, field=place)

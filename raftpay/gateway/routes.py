@@ -1,0 +1,100 @@
+"""What a route is. A handler's signature is its one declaration: decoding and the OpenAPI document follow from it.
+
+    @route("PUT", "/v1/accounts/{id}")
+    async def put_account(call: Call, body: NewAccount) -> AccountView:
+
+`query` and `body` are structs, `key` asks for an Idempotency-Key, and the docstring describes the operation.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, Final, get_type_hints
+
+import msgspec
+from aiohttp import web
+
+from raftpay.client import AsyncClient
+from raftpay.gateway.doctors import Doctors
+from raftpay.gateway.feeds import Feeds
+
+JSON: Final = "application/json"
+XML: Final = "application/xml"
+LINEAGE: Final = "Raftpay-Lineage"
+IDEMPOTENCY_KEY: Final = "Idempotency-Key"
+REPLAYED: Final = "Idempotent-Replayed"
+# Of every reply.
+HEADERS: Final = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
+_WRITE_S_MAX: Final = 60.0
+
+Handler = Callable[..., Awaitable[object]]
+
+
+@dataclass(slots=True)
+class Call:
+    """One request that has passed the door.
+
+    id: from the path. client: for a GET one that reads, otherwise one whose writes the nodes refuse after a loss.
+    status, headers: of the reply, if the handler returns a struct.
+    """
+
+    request: web.BaseRequest
+    id: str
+    client: AsyncClient
+    feeds: Feeds
+    doctors: Doctors
+    status: int = 200
+    headers: dict[str, str] = field(default_factory=dict)
+    stream: web.StreamResponse = field(init=False)
+
+    async def begin(self, media_type: str) -> None:
+        """Starts a reply that is sent in pieces."""
+        # Otherwise nginx holds the pieces back.
+        self.stream = web.StreamResponse(headers={"Content-Type": media_type, "X-Accel-Buffering": "no", **HEADERS})
+        await self.stream.prepare(self.request)
+
+    async def write(self, piece: bytes) -> None:
+        """Raises ConnectionError if the reader has gone, or has stopped reading."""
+        try:
+            async with asyncio.timeout(_WRITE_S_MAX):
+                await self.stream.write(piece)
+        except TimeoutError:
+            self.abort()
+            raise ConnectionError("the reader takes nothing") from None
+
+    def abort(self) -> None:
+        """Ends a reply so that its reader cannot take it for complete."""
+        if self.request.transport is not None:
+            self.request.transport.abort()
+
+
+@dataclass(frozen=True)
+class Route:
+    """takes, gives: media types. is_bulk: its body may be large. is_described: it is in the OpenAPI document.
+
+    other_replies: what further statuses with the reply of 200 mean.
+    """
+
+    method: str
+    path: str
+    handler: Handler
+    takes: str = JSON
+    gives: str = JSON
+    is_bulk: bool = False
+    creates: bool = False
+    is_described: bool = True
+    other_replies: dict[int, str] = field(default_factory=dict)
+    # Any: type expressions.
+    types: dict[str, Any] = field(default_factory=dict)
+    decoder: msgspec.json.Decoder[Any] | None = None
+
+
+def route(method: str, path: str, **options: Any) -> Callable[[Handler], Route]:  # Any: the fields of Route
+    """A path has at most one `{id}`, as its third segment."""
+
+    def declare(handler: Handler) -> Route:
+        types = get_type_hints(handler, include_extras=True)
+        decoder = msgspec.json.Decoder(types["body"]) if types.get("body", bytes) is not bytes else None
+        return Route(method, path, handler, types=types, decoder=decoder, **options)
+
+    return declare

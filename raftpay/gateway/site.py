@@ -1,0 +1,44 @@
+"""What needs no token: the files in pages/, the OpenAPI document, and the probe. None of it has data of the ledger."""
+
+from importlib import resources
+from pathlib import PurePath
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from raftpay.gateway.api import ROUTES
+from raftpay.gateway.openapi import document
+from raftpay.gateway.problems import problem
+from raftpay.gateway.routes import HEADERS, JSON
+
+_TYPES: Final = {
+    ".html": "text/html; charset=utf-8",
+    ".css": "text/css; charset=utf-8",
+    ".js": "text/javascript; charset=utf-8",
+    ".svg": "image/svg+xml",
+}
+_PAGES: Final = {"index.html": "/", "docs.html": "/docs"}
+# No inline script and no foreign host, in case users' text ever became markup; no frame, so that no click is stolen.
+_POLICY: Final = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+
+
+class Site:
+    def __init__(self, *, has_tokens: bool) -> None:
+        self._files = {
+            _PAGES.get(file.name, f"/{file.name}"): (_TYPES[suffix], file.read_bytes())
+            for file in (resources.files(__package__) / "pages").iterdir()
+            if (suffix := PurePath(file.name).suffix) in _TYPES
+        }
+        self._files["/openapi.json"] = JSON, msgspec.json.encode(document(ROUTES, has_tokens=has_tokens))
+        self._files["/healthz"] = "text/plain", b"ok\n"
+
+    def reply(self, method: str, path: str) -> web.Response:
+        if path not in self._files:
+            raise problem("not_found", f"there is no page {path[:200]!r}. The API is under /v1: see /docs")
+        if method not in ("GET", "HEAD"):
+            raise problem("method", f"found {method}, expected GET", headers={"Allow": "GET, HEAD"})
+        media_type, content = self._files[path]
+        return web.Response(
+            body=content, headers={"Content-Type": media_type, "Content-Security-Policy": _POLICY, **HEADERS}
+        )

@@ -1,0 +1,48 @@
+"""The gateway of `raftpay up`. It runs on the supervisor's event loop, and keeps its port from start to start."""
+
+import asyncio
+import contextlib
+import socket
+from typing import Final
+
+from raftpay.errors import ConfigError
+from raftpay.gateway import server
+from raftpay.gateway.gateway import Gateway, Options
+from raftpay.local.cluster import GATEWAY_URL_NAME, LocalCluster, create_owned
+from raftpay.local.ports import LOOPBACK, free_ports
+
+# The nodes have stopped by then, so no request in progress will get its answer.
+_GRACE_S: Final = 0.2
+
+
+class LocalGateway:
+    """port: None for that of the last start, or else a free one."""
+
+    def __init__(self, cluster: LocalCluster, *, port: int | None, lineage: int) -> None:
+        self._cluster, self._port, self._lineage = cluster, port, lineage
+        self._stop = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Call it once the nodes hold their ports. Raises ConfigError."""
+        options = Options(self._cluster.addresses, server.nodes_ca_of(self._cluster.config.certificate), self._lineage)
+        listener = self._listen(options)
+        with open(self._cluster.directory / GATEWAY_URL_NAME, "w", opener=create_owned) as file:
+            file.write(f"{server.url_of(listener, has_https=False)}\n")
+        self._task = asyncio.create_task(self._serve(Gateway(options), listener))
+
+    async def aclose(self) -> None:
+        self._stop.set()
+        if self._task is not None:
+            await self._task
+
+    def _listen(self, options: Options) -> socket.socket:
+        if self._port is None:
+            with contextlib.suppress(ConfigError, ValueError, OverflowError):
+                last = int(self._cluster.gateway_url.rpartition(":")[2])
+                return server.listen(LOOPBACK, last, options, has_https=False)
+        return server.listen(LOOPBACK, self._port or free_ports(1)[0], options, has_https=False)
+
+    async def _serve(self, gateway: Gateway, listener: socket.socket) -> None:
+        async with server.serving(gateway, listener, grace_s=_GRACE_S):
+            await self._stop.wait()

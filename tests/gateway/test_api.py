@@ -1,0 +1,246 @@
+"""The routes under /v1, through a gateway in this process to a cluster of real ones."""
+
+import itertools
+from urllib.parse import quote, urlencode
+from xml.etree import ElementTree
+
+import pytest
+
+from tests.gateway.web import Http
+
+
+def all_items(web: Http, path, **query):
+    items, cursor = [], {}
+    while True:
+        page = web.get(f"{path}?{urlencode(query | cursor)}")
+        items += page["items"]
+        if page["next"] is None:
+            return items
+        cursor = {"cursor": page["next"]}
+
+
+def test_a_repeated_request_gets_the_same_answer_and_pays_once(web, accounts):
+    bank, ann = accounts
+
+    first, again = web.pay("t1", bank, ann, 1234), web.pay("t1", bank, ann, 1234)
+    body = {"debit_account": bank, "credit_account": ann, "amount": "1234"}
+    by_header = [web("POST", "/v1/transfers", body, Idempotency_Key=key) for key in ("t1", '"t1"')]
+
+    assert [reply.status for reply in (first, again, *by_header)] == [201, 200, 200, 200]
+    assert (first.headers["Idempotent-Replayed"], again.headers["Idempotent-Replayed"]) == (None, "true")
+    assert first.data == again.data == web("GET", "/v1/transfers/t1").data
+    assert (first["amount"], first["currency"], first["decimals"]) == ("1234", "EUR", 2)
+    assert web.get(f"/v1/accounts/{ann}")["balance"] == "1234"
+    assert web("PUT", f"/v1/accounts/{bank}", {"currency": "EUR"}).status == 200
+
+
+def test_amounts_beyond_2_to_the_53_stay_exact(web, accounts):
+    assert web.pay("large", *accounts, 2**63 - 1)["amount"] == str(2**63 - 1)
+    assert web.pay("too-large", *accounts, 2**63).verdict == (422, "amount_invalid", "no", "never")
+
+
+def test_a_refusal_says_whether_the_id_is_spent_and_a_retry_learns_its_reason(web, accounts):
+    bank, ann = accounts
+
+    refused, again = web.pay("poor", ann, bank, 1), web.pay("poor", ann, bank, 1)
+
+    assert refused.verdict == (409, "exceeds_credits", "no", "new_id")
+    assert again.verdict == (409, "id_already_failed", "no", "new_id")
+    assert (again["reason"], again["iso_reason"]) == ("exceeds_credits", "AM04")
+    assert web.pay("same", ann, ann, 1).verdict == (422, "accounts_must_be_different", "no", "never")
+
+
+def test_other_content_under_a_used_id_is_not_said_to_have_failed(web, accounts):
+    web.pay("used", *accounts, 1, reference="first")
+
+    other = web.pay("used", *accounts, 1, reference="second")
+
+    assert other.verdict == (422, "exists_with_different_reference", "not_this_time", "look_first")
+
+
+@pytest.mark.parametrize("id_", ["a/b", "a?b#c", "%2F", "{id}", "a+b&c=d", '"\\<', "x" * 64])
+def test_any_id_can_stand_in_a_path(web, id_):
+    assert web.make(f"/v1/accounts/{quote(id_, safe='')}", currency="JPY")["id"] == id_
+    assert web.get(f"/v1/accounts/{quote(id_, safe='')}/balance")["decimals"] == 0
+    assert [one["id"] for one in all_items(web, "/v1/accounts", id=id_)] == [id_]
+
+
+@pytest.mark.parametrize(
+    ("body", "field"),
+    [
+        (b'{"debit_account": "a", "credit_account": "b", "amount": 12}', "amount"),
+        (b'{"debit_account": "a", "credit_account": "b", "amount": "12.34"}', "amount"),
+        (b'{"debit_account": "a", "credit_account": "b", "amount": "12\\n"}', "amount"),
+        (b'{"debit_account": "a", "credit_account": "b", "amount": "1", "amount": "1000"}', "amount"),
+        (b'{"debit_account": "a", "credit_account": "b", "amount": "1", "\\u0061mount": "1000"}', "amount"),
+        (b'{"debit_account": "a", "credit_account": "b", "amount": "1", "pending": true}', "pending"),
+        (b'{"debit_account": "a", "amount": "1"}', "credit_account"),
+        (b'{"debit_account": "a b", "credit_account": "b", "amount": "1"}', "debit_account"),
+        (b'{"metadata": ' + b"[" * 100_000, "metadata"),
+        (b'{"reference": "\\ud800"}', None),
+        (b'{"reference": "\xff"}', None),
+        (b"", None),
+    ],
+    ids=lambda value: str(value)[-30:],
+)
+def test_a_body_that_could_be_misread_is_refused_by_its_field(web, body, field):
+    reply = web("PUT", "/v1/transfers/bad", body)
+
+    assert reply.verdict == (400, "malformed", "no", "never")
+    assert reply.json.get("field") == field
+
+
+def test_what_is_missing_or_mistyped_is_named(web, accounts):
+    assert web("GET", "/v1/transfers?refrence=x")["field"] == "refrence"
+    assert web("GET", "/v1/transfers?limit=1&limit=2")["field"] == "limit"
+    assert web("GET", "/v1/transfers?from=yesterday").verdict[:2] == (422, "field")
+    assert web("GET", "/v1/transfers?cursor=nonsense").verdict[:2] == (422, "field")
+    assert web("GET", "/v1/transfers?id=a&reference=b").verdict[:2] == (422, "field")
+    assert web("POST", "/v1/holds/h/post", {})["field"] == "Idempotency-Key"
+    assert web("DELETE", "/v1/transfers/t1").headers["Allow"] == "PUT, GET"
+    for path in ("/v1/accounts/nobody", "/v1/accounts/nobody/transfers", "/v1/transfers/none", "/v1/x", "/x"):
+        assert web("GET", path).verdict[:2] == (404, "not_found")
+
+
+def test_a_hold_is_captured_in_part_and_refunded_in_part(web, accounts):
+    bank, ann = accounts
+    hold = {"debit_account": bank, "credit_account": ann, "amount": "1000", "metadata": {"order": "7"}}
+    assert web.make("/v1/holds/h1", **hold, timeout_s=600)["pending_status"] == "pending"
+    web.make("/v1/holds/h2", **hold)
+
+    posted = web("POST", "/v1/holds/h1/post", {"amount": "700"}, Idempotency_Key="capture")
+    voided = web("POST", "/v1/holds/h2/void", {}, Idempotency_Key="release")
+    refund = web("POST", "/v1/transfers/capture/reverse", {"amount": "200"}, Idempotency_Key="refund")
+
+    assert [(one.status, one["amount"]) for one in (posted, voided, refund)] == [
+        (201, "700"),
+        (201, "1000"),
+        (201, "200"),
+    ]
+    assert [web.get(f"/v1/holds/{id_}")["pending_status"] for id_ in ("h1", "h2")] == ["posted", "voided"]
+    assert (web.get(f"/v1/accounts/{ann}")["balance"], refund["metadata"]) == ("500", {"order": "7"})
+
+
+def test_a_transaction_is_all_or_none_and_can_be_reversed(web, accounts):
+    bank, ann = accounts
+    legs = [
+        {"debit_account": bank, "credit_account": ann, "amount": "100"},
+        {"debit_account": ann, "credit_account": bank, "amount": "30"},
+    ]
+
+    made = web.make("/v1/transactions/sale", legs=legs, metadata={"order": "8"})
+    too_much = web("PUT", "/v1/transactions/no", {"legs": [legs[0], legs[1] | {"amount": "999"}]})
+    unmet = web("PUT", "/v1/transactions/if", {"legs": legs, "conditions": [{"account_id": ann, "balance_max": "1"}]})
+    undone = web("POST", "/v1/transactions/sale/reverse", {}, Idempotency_Key="unsale")
+
+    assert ([leg["id"] for leg in made["legs"]], made["balances"][ann]["balance"]) == (["sale/0", "sale/1"], "70")
+    assert (too_much.status, too_much["code"], too_much["field"]) == (409, "exceeds_credits", "legs[1]")
+    assert (unmet["code"], unmet["field"]) == ("condition_not_met", "conditions[0]")
+    assert (undone.status, undone["reverses"], undone["balances"][ann]["balance"]) == (201, "sale", "0")
+    assert web("PUT", "/v1/transactions/sale", {"legs": legs, "metadata": {"order": "8"}}).json == made
+    assert web.get("/v1/transactions/sale") == made
+
+
+def test_a_batch_has_a_result_for_each_item(web, accounts):
+    bank, _ = accounts
+    batch = {
+        "accounts": [{"id": "..", "currency": "EUR", "overdraft_limit": "0"}],
+        "transfers": [
+            {"id": "b1", "debit_account": bank, "credit_account": "..", "amount": "5", "flags": ["pending"]},
+            {"id": "b2", "debit_account": "..", "credit_account": bank, "amount": "5"},
+            {"id": "b3", "target_id": "b1", "flags": ["post_pending"]},
+        ],
+    }
+
+    first, again = web("POST", "/v1/batches", batch), web("POST", "/v1/batches", batch)
+
+    assert (first.status, first["refused"], first["accounts"]) == (200, 1, [{"id": "..", "result": "created"}])
+    assert [item["result"] for item in first["transfers"]] == ["created", "exceeds_credits", "created"]
+    assert [item["result"] for item in again["transfers"]] == ["exists", "id_already_failed", "exists"]
+    assert again["transfers"][1]["problem"]["reason"] == "exceeds_credits"
+    assert all_items(web, "/v1/accounts", id="..")[0]["balance"] == "5"
+
+
+def test_an_account_is_changed_one_thing_at_a_time(web, accounts):
+    bank, ann = accounts
+    path = f"/v1/accounts/{ann}"
+
+    assert web("PATCH", path, {"overdraft_limit": "50"})["available"] == "50"
+    assert web("PATCH", path, {"metadata": {"tier": "a=b", "old": "x"}}).status == 200
+    assert web("PATCH", path, {"metadata": {"old": None}})["metadata"] == {"tier": "a=b"}
+    assert web("PATCH", path, {"frozen": True})["status"] == "frozen"
+    assert web("PATCH", path, {"frozen": False, "overdraft_limit": "0"}).verdict[:2] == (422, "field")
+    assert web("PATCH", "/v1/accounts/nobody", {"frozen": True}).status == 404
+    assert web.pay("cold", bank, ann, 1)["code"] == "credit_account_frozen"
+    assert [one["id"] for one in all_items(web, "/v1/accounts", metadata="tier=a=b")] == [ann]
+
+
+def test_transfers_are_found_by_reference_and_metadata(web, accounts):
+    for number in range(5):
+        web.pay(f"s{number}", *accounts, 1, reference=f"Miete März {number % 2}", metadata={"n": str(number)})
+
+    by_reference = all_items(web, "/v1/transfers", reference="Miete März 0", limit=2, newest_first="true")
+
+    assert [one["id"] for one in by_reference] == ["s4", "s2", "s0"]
+    assert [one["id"] for one in all_items(web, "/v1/transfers", metadata="n=3")] == ["s3"]
+    assert len(all_items(web, f"/v1/accounts/{accounts[1]}/transfers", direction="credit", limit=2)) == 5
+
+
+def test_a_statement_runs_from_its_opening_to_its_closing_balance_in_either_order(web, accounts):
+    bank, ann = accounts
+    times = [web.pay(f"st{amount}", bank, ann, amount)["time"] for amount in (100, 20, 3)]
+    web.make("/v1/holds/st-hold", debit_account=ann, credit_account=bank, amount="9")
+    web.pay("st-out", ann, bank, 50)
+    path, period = f"/v1/accounts/{ann}/statement", {"from": times[1], "limit": 2}
+
+    first = web.get(f"{path}?{urlencode(period)}")
+    forward, backward = all_items(web, path, **period), all_items(web, path, **period, newest_first="true")
+    web.pay("st-late", bank, ann, 1)
+    rest = web.get(f"{path}?{urlencode(period | {'cursor': first['next'], 'limit': 10})}")
+
+    assert (first["opening_balance"], first["closing_balance"]) == ("100", "73")
+    assert [(line["direction"], line["balance"]) for line in forward] == [
+        ("credit", "120"),
+        ("credit", "123"),
+        ("debit", "73"),
+    ]
+    assert backward == forward[::-1]
+    assert first["items"] + rest["items"] == forward
+    assert web.get(f"/v1/accounts/{ann}/balance?at={times[1]}")["balance"] == "120"
+    assert web("GET", f"/v1/accounts/{ann}/balance?at=2001-01-01").status == 404
+    document = ElementTree.fromstring(web("GET", f"/v1/accounts/{ann}/camt053").data)
+    assert [entry.findtext("{*}Amt") for entry in document.iterfind(".//{*}Ntry")] == [
+        "1.00",
+        "0.20",
+        "0.03",
+        "0.50",
+        "0.01",
+    ]
+
+
+def test_changes_come_alike_in_pages_and_as_a_stream_that_resumes(web, accounts):
+    start = web.get("/v1/changes?after=end")["next"]
+    web.pay("c1", *accounts, 1)
+
+    with web.stream(f"/v1/changes/stream?after={start}") as events:
+        first = next(events)
+        web.pay("c2", *accounts, 2)
+        web.pay("c3", *accounts, 3)
+        streamed = [first, *itertools.islice(events, 2)]
+    with web.stream("/v1/changes/stream", Last_Event_ID=first["id"]) as events:
+        resumed = next(events)
+
+    assert [event["data"] for event in streamed] == web.get(f"/v1/changes?after={start}")["items"]
+    assert [event["data"]["balances"][accounts[1]]["balance"] for event in streamed] == ["1", "3", "6"]
+    assert resumed == streamed[1]
+    assert web("GET", "/v1/changes/stream?after=nonsense").verdict[:2] == (422, "field")
+
+
+def test_the_cluster_its_findings_and_its_totals_can_be_read(web, cluster, accounts):
+    seen = web.get("/v1/cluster")
+
+    assert [node["name"] for node in seen["nodes"]] == cluster.names
+    assert [node["name"] for node in seen["nodes"] if node["role"] == "leader"] == [seen["leader"]]
+    assert (seen["takes_payments"], seen["lineage"], seen["backup_age_s"]) == (True, "0", None)
+    assert web.get("/v1/findings")["leader"] == seen["leader"]
+    assert all(line["is_balanced"] for line in web.get("/v1/trial-balance")["items"])

@@ -1,0 +1,43 @@
+"""The gateway does what its OpenAPI document says, whatever it is sent. `make fuzz-http` runs more examples."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftpay import Client
+from raftpay.gateway import server
+from raftpay.gateway.gateway import Options
+from raftpay.gateway.limits import Limits
+from raftpay.operations import Role
+from tests.gateway.web import in_thread
+
+EXAMPLES = int(os.environ.get("RAFTPAY_HTTP_EXAMPLES", "0"))
+CALLERS = {role.value: (role, {}) for role in Role} | {"limited": (Role.PAYER, {"accounts": "0"})}
+
+
+@pytest.mark.parametrize("name", CALLERS)
+def test_schemathesis_finds_no_violation(secure_cluster, tmp_path, name):
+    certificate = secure_cluster.config.certificate
+    role, limit = CALLERS[name]
+    with Client(secure_cluster.addresses, certificate=certificate) as admin:
+        token = admin.add_access(name, role, **limit)
+    # It tries a wrong token on every route.
+    options = Options(secure_cluster.addresses, server.nodes_ca_of(certificate), limits=Limits(failed_logins_max=10**6))
+    depth = ["--max-examples", EXAMPLES] if EXAMPLES else ["--max-examples", 3, "--phases", "fuzzing", "--seed", 1]
+
+    with in_thread(options) as web:
+        command = [
+            sys.executable,
+            "-m",
+            "schemathesis.cli",
+            "--config-file",
+            Path(__file__).with_name("schemathesis.toml"),
+        ]
+        command += ["run", f"{web.url}/openapi.json", "--checks", "all", "--header", f"Authorization: Bearer {token}"]
+        command += ["--suppress-health-check", "all", *depth]
+        ended = subprocess.run(list(map(str, command)), cwd=tmp_path, capture_output=True, text=True)
+
+    assert ended.returncode == 0, ended.stdout + ended.stderr

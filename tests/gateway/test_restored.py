@@ -1,0 +1,53 @@
+"""After a restore with loss, no gateway takes writes from callers who do not know of it, however new the gateway is."""
+
+import asyncio
+
+import pytest
+
+from raftpay.gateway.gateway import Options
+from raftpay.recovery.backups import Backups
+from raftpay.recovery.store import FolderStore
+from tests.gateway.web import in_thread
+from tests.node.cluster import STEADY, backup_to, run_scenario, until
+from tests.node.conftest import make_config, run_cluster  # noqa: F401
+from tests.node.test_epochs import restored, running
+
+REFUSED = (409, "restored", "not_this_time", "never")
+
+
+def before(addresses):
+    with in_thread(Options(addresses)) as web:
+        web.make("/v1/accounts/a", currency="EUR")
+        web.make("/v1/accounts/b", currency="EUR")
+        return web.pay("t1", "a", "b", 1).headers["Raftpay-Lineage"], web.get("/v1/changes?after=end")["next"]
+
+
+def after(addresses, old_lineage, old_cursor):
+    body = {"debit_account": "a", "credit_account": "b", "amount": "1"}
+    with in_thread(Options(addresses)) as web:
+        lineage = web.get("/v1/cluster")["lineage"]
+        assert web.get("/v1/accounts/b")["balance"] == "1"
+        assert web.pay("t2", "a", "b", 1).verdict == REFUSED
+        assert web("GET", f"/v1/changes?after={old_cursor}").verdict[:2] == (410, "cursor")
+        assert web("GET", f"/v1/changes/stream?after={old_cursor}").verdict[:2] == (410, "cursor")
+        assert web("PUT", "/v1/transfers/t2", body, Raftpay_Lineage=lineage).status == 201
+    with in_thread(Options(addresses, lineage=int(lineage))) as web:
+        assert web("PUT", "/v1/transfers/t3", body, Raftpay_Lineage=old_lineage).verdict == REFUSED
+        assert web.pay("t3", "a", "b", 1).headers["Raftpay-Lineage"] == lineage != old_lineage
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_new_gateway_refuses_writes_until_it_or_its_caller_is_told(run_cluster, tmp_path, is_copy):  # noqa: F811
+    (target := tmp_path / "target").mkdir()
+
+    async def scenario():
+        async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+            leader, backups = await old.leader(), Backups(FolderStore(target))
+            known = await asyncio.to_thread(before, old.config.client_addresses)
+            await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+        async with running(restored(target, tmp_path / "new", is_copy=is_copy)) as new:
+            await (await new.client(await new.leader())).call("open_books")
+            await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
+            await asyncio.to_thread(after, new.config.client_addresses, *known)
+
+    run_scenario(scenario)

@@ -1,0 +1,146 @@
+"""Gateways for tests, and a plain HTTP client."""
+
+import asyncio
+import contextlib
+import http.client
+import json
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass
+from urllib.parse import urlsplit
+
+from raftpay.gateway import server
+from raftpay.gateway.gateway import Gateway, Options
+
+
+@dataclass
+class Reply:
+    status: int
+    headers: http.client.HTTPMessage
+    data: bytes
+
+    @property
+    def json(self):
+        return json.loads(self.data)
+
+    def __getitem__(self, key):
+        return self.json[key]
+
+    @property
+    def verdict(self):
+        """Of a problem."""
+        assert self.headers["Content-Type"] == "application/problem+json", self.data
+        assert self["status"] == self.status
+        return self.status, self["code"], self["happened"], self["retry"]
+
+
+@dataclass
+class Http:
+    url: str
+    token: str = ""
+    context: object = None
+
+    @property
+    def address(self):
+        return urlsplit(self.url).hostname, urlsplit(self.url).port
+
+    def connect(self):
+        if self.context:
+            return http.client.HTTPSConnection(*self.address, timeout=60, context=self.context)
+        return http.client.HTTPConnection(*self.address, timeout=60)
+
+    def __call__(self, method, path, body=None, **headers):
+        """body: bytes are sent as they are, anything else as JSON. In the names of headers, _ stands for -."""
+        headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        if body is not None:
+            headers.setdefault("Content-Type", "application/json")
+            body = body if isinstance(body, bytes) else json.dumps(body).encode()
+        if self.token:
+            headers["Authorization"] = f"Bearer {self.token}"
+        with contextlib.closing(self.connect()) as connection:
+            connection.request(method, path, body, headers)
+            reply = connection.getresponse()
+            return Reply(reply.status, reply.headers, reply.read())
+
+    def get(self, path):
+        reply = self("GET", path)
+        assert reply.status == 200, reply.data
+        return reply.json
+
+    def make(self, path, **body):
+        reply = self("PUT", path, body)
+        assert reply.status == 201, reply.data
+        return reply.json
+
+    def pay(self, id_, debit, credit, amount, **more):
+        body = {"debit_account": debit, "credit_account": credit, "amount": str(amount), **more}
+        return self("PUT", f"/v1/transfers/{id_}", body)
+
+    def raw(self, request):
+        """All that comes back for these bytes, until the gateway closes the connection."""
+        with socket.create_connection(self.address, timeout=60) as connection, connection.makefile("rb") as stream:
+            connection.sendall(request)
+            return stream.read()
+
+    @contextlib.contextmanager
+    def stream(self, path, **headers):
+        """Yields an iterator of server-sent events, each a dict of its fields."""
+        headers = {name.replace("_", "-"): value for name, value in headers.items()}
+        with contextlib.closing(self.connect()) as connection:
+            connection.request("GET", path, headers={"Authorization": f"Bearer {self.token}", **headers})
+            with connection.getresponse() as reply:
+                assert (reply.status, reply.headers["Content-Type"]) == (200, "text/event-stream")
+                yield _events(reply)
+
+
+def _events(lines):
+    event = {}
+    for line in lines:
+        name, _, value = line.decode().rstrip("\n").partition(": ")
+        if name:
+            event[name] = json.loads(value) if name == "data" else value
+        else:
+            if "data" in event:
+                yield event
+            event = {}
+
+
+@contextlib.contextmanager
+def in_thread(options: Options) -> Iterator[Http]:
+    """A gateway in this process."""
+    listener, stop = server.listen("127.0.0.1", 0, options, has_https=False), threading.Event()
+
+    async def serve():
+        async with server.serving(Gateway(options), listener, grace_s=5):
+            await asyncio.to_thread(stop.wait)
+
+    url = server.url_of(listener, has_https=False)
+    thread = threading.Thread(target=lambda: asyncio.run(serve()))
+    thread.start()
+    try:
+        yield Http(url)
+    finally:
+        stop.set()
+        thread.join()
+
+
+def start(port: int, *options: object) -> subprocess.Popen:
+    """`raftpay serve`, once it listens."""
+    command = [sys.executable, "-m", "raftpay_cli", "serve", "--listen", f"127.0.0.1:{port}", *map(str, options)]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    with process.stdout:
+        assert f"://127.0.0.1:{port}" in process.stdout.readline()
+    return process
+
+
+@contextlib.contextmanager
+def in_process(port: int, *options: object) -> Iterator[subprocess.Popen]:
+    process = start(port, *options)
+    try:
+        yield process
+    finally:
+        process.kill()
+        process.wait()
