@@ -15,7 +15,7 @@ from raftpay.ledger.histories import Histories
 from raftpay.ledger.metadata import text_of
 from raftpay.ledger.movements import Movements
 from raftpay.ledger.notes import Details, NoteKind, reference_for
-from raftpay.ledger.pendings import EXPIRED, EXPIRIES_PER_COMMAND_MAX, POSTED, VOIDED, Pendings
+from raftpay.ledger.pendings import EXPIRIES_PER_COMMAND_MAX, Pendings, status_after
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import Movement
 from raftpay.ledger.totals import Totals
@@ -45,6 +45,7 @@ class Books:
     failed_ids: ids of transfers refused because of the state at that moment: those of the blocks in memory, and older
         ones recalled for the current command. Each with the reason.
     switch: None until the first command of version 4. Before that nothing is stored that older releases do not store.
+    forgets: from the end of that command on, outcomes of holds and reversed amounts leave memory with their rows.
     caller, prefix: who makes the request that is being applied, and the accounts that it is limited to; "" for none.
     transaction_id: of the legs that are being entered.
     volume: the sum of all amounts ever entered. Images have it.
@@ -55,6 +56,7 @@ class Books:
         "accounts",
         "caller",
         "failed_ids",
+        "forgets",
         "histories",
         "pendings",
         "prefix",
@@ -75,6 +77,7 @@ class Books:
         self.failed_ids: dict[str, Refusal] = {}
         self.volume = 0
         self.switch: Switch | None = None
+        self.forgets = False
         self.caller = self.prefix = self.transaction_id = ""
 
     def serve(self, caller: str) -> None:
@@ -186,8 +189,7 @@ class Books:
         if flags & REVERSAL:
             transfers.reversed_amounts.add(target.row, amount)
         else:
-            status = POSTED if flags & POST else VOIDED if flags & VOID else EXPIRED
-            self.pendings.end(target.link, status)
+            self.pendings.end(target.link, status_after(flags))
             transfers.note_ended(target, 1)
         return target.row
 

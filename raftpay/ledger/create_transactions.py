@@ -1,7 +1,7 @@
 """Transactions: several transfers under one id, all or none. Since command version 4. ledger.py calls this.
 
 The legs are entered like a chain, by the rules of create_transfers.py but at one time, and a note with the id of the
-transaction follows them (notes.py). The compiled path (native/applying_transactions.pxi) repeats the common case.
+transaction follows them (notes.py). The compiled path (native/applying_rules.pxi) repeats the common case.
 
 1. Every refusal spends the id, unless the id is invalid or taken. The ids of the legs are not spent.
 2. A leg is always new: one whose id exists refuses the transaction, however alike the two are.
@@ -41,6 +41,8 @@ def leg_id(transaction_id: str, index: int) -> str:
 
 def ids_named_by(transaction: Transaction) -> Iterator[str]:
     """The ids that it may look up; some may be empty. Only the ledger knows how many legs a reversal has."""
+    if not is_id(transaction.id):
+        return
     yield from (transaction.id, transaction.reverses)
     for index, leg in enumerate(transaction.legs):
         yield from (leg.id or leg_id(transaction.id, index), leg.target_id)

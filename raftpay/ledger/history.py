@@ -13,13 +13,14 @@ from msgspec import structs
 
 from raftpay.ledger import create_transactions
 from raftpay.ledger.books import Books
+from raftpay.ledger.pendings import status_after
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.recent import RecentHistory
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, FailedId, RowQuery, SealedHistory
 from raftpay.ledger.searching import search
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.transfers import NOTE
+from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, VOID
 from raftpay.ledger.types import Command, CreateTransactions, CreateTransfers
 
 _id_of: Final = attrgetter("id")
@@ -84,6 +85,8 @@ class History:
             books.failed_ids.pop(id_, None)
         transfers.recalled.clear()
         transfers.recalled_legs.clear()
+        transfers.reversed_amounts.recalled.clear()
+        books.pendings.recalled.clear()
         self._recalled = {}
         self._recalled = yield from self._find_forgotten(ids)
         for id_, found in self._recalled.items():
@@ -96,6 +99,37 @@ class History:
                 legs = yield from self.rows(RowQuery(note.link, note.row, note.row - note.link))
                 transfers.recalled_legs[note.id] = legs
                 transfers.recalled.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
+        if books.forgets and transfers.recalled:
+            yield from self._recall_outcomes([*transfers.recalled.values()])
+
+    def _recall_outcomes(self, rows: Sequence[Movement]) -> Slices[None]:
+        """How these rows of dropped blocks have ended, or how much of them dropped blocks have sent back."""
+        books, holds = self._books, [row for row in rows if row.flags & PENDING]
+        books.pendings.recalled.update(
+            zip((hold.link for hold in holds), (yield from self.statuses(holds)), strict=True)
+        )
+        paid = [row.row for row in rows if not row.flags & (PENDING | VOID | NOTE)]
+        for row, reversals in (yield from self.targeting(paid)).items():
+            books.transfers.reversed_amounts.recalled[row] = sum(reversal.amount for reversal in reversals)
+
+    def statuses(self, holds: Sequence[Movement]) -> Slices[list[int]]:
+        """Of these pending transfers, as of the first slice."""
+        blocks, known = self._books.transfers.blocks[:], [self._books.pendings.try_status(hold.link) for hold in holds]
+        wanted = {hold.row for hold, status in zip(holds, known, strict=True) if status is None}
+        sealed = (yield from self.targeting(sorted(wanted))) if wanted else {}
+        flags = {row: endings[0].flags for row, endings in sealed.items()}
+        # A hold can leave memory before the row that ended it.
+        wanted -= flags.keys()
+        for block in blocks:
+            if wanted and not block.is_plain and not wanted.isdisjoint(block.links):
+                ended = {
+                    block.links[offset]: block.flags[offset] for offset in block.offsets_with(POST | VOID | EXPIRY)
+                }
+                flags.update((row, ended[row]) for row in wanted & ended.keys())
+                wanted -= ended.keys()
+            if wanted:
+                yield
+        return [status_after(flags[hold.row]) if one is None else one for hold, one in zip(holds, known, strict=True)]
 
     def lookup(self, ids: Sequence[str]) -> Slices[list[Movement | None]]:
         """The transfer of each id, or None. All answers are as of the last slice."""

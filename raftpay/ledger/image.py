@@ -43,7 +43,7 @@ from raftpay.ledger.image_format import (
     packed_message,
     spans,
 )
-from raftpay.ledger.pendings import Pendings
+from raftpay.ledger.pendings import Pendings, place_of
 from raftpay.ledger.reversed_amounts import pairs_of
 from raftpay.ledger.row import FIRST_VERSION, Movement, columns_of
 from raftpay.ledger.transfers import Block
@@ -93,9 +93,8 @@ class LedgerImage:
     def __init__(self, books: Books, fold: FoldState, window: Window, buffers: Buffers, *, time: int) -> None:
         accounts, transfers, pendings = books.accounts, books.transfers, books.pendings
         self._columns = accounts
-        self._first_slot = pendings.first_slot
         left_out = window.count_needless_blocks()
-        self._switch = None if books.switch is None else SwitchPart(*books.switch, transfers.notes)
+        self._switch = None if books.switch is None else SwitchPart(*books.switch, transfers.notes, pendings.open_count)
         version = CALLERS_VERSION + 1 if self._switch else ACCESS_VERSION if books.access else ACCESS_VERSION - 1
         self._head = Head(
             version=max(version, transfers.open.version + 1),
@@ -110,19 +109,20 @@ class LedgerImage:
             movements=len(transfers),
             failed=transfers.failed_count,
             dropped_blocks=transfers.dropped_blocks + left_out,
-            pendings=len(pendings.statuses),
+            pendings=pendings.next_slot - transfers.first_number,
             cuts=[CutHead(c.number, c.block, c.row, c.failed, c.accounts, c.time) for c in window.cuts],
             fold=fold,
         )
         # These change in place. Everything else only grows, or is replaced or copied before it changes.
         self._guards = accounts.guards[:]
-        self._statuses = pendings.statuses[:]
+        self._statuses, self._slots = pendings.statuses[:], pendings.slots[:]
         self._first_limits = accounts.first_limits.copy()
         self._changed_metadata = accounts.changed_metadata.copy()
         self._access = [*books.access.values()]
-        self._reversed_amounts = transfers.reversed_amounts.shared_parts()
+        self._reversed_amounts = [] if self._switch else transfers.reversed_amounts.shared_parts()
         self._remains = transfers.remains.parts()
         self._blocks = transfers.blocks[left_out:]
+        self._first_status = place_of(self._slots, self._blocks[0].first_slot) if self._switch else 0
         self._opening = window.cuts[0].balances
         self._buffers = buffers
         self._limits_and_balances = buffers.lend((accounts.limits, *accounts.balance_columns()))
@@ -155,8 +155,9 @@ class LedgerImage:
         yield from map(MetadataPart, in_parts(self._changed_metadata.items()))
         for first, last in spans(len(self._opening[0])):
             yield OpeningPart([packed(column[first:last]) for column in self._opening])
-        for first, last in spans(len(self._statuses)):
-            yield StatusesPart(packed(self._statuses[first:last]))
+        statuses = self._statuses[self._first_status :]
+        for first, last in spans(len(statuses)):
+            yield StatusesPart(packed(statuses[first:last]))
         for pairs in in_parts(self._first_limits.items()):
             yield FirstLimitsPart(pairs)
         for pairs in in_parts(pairs_of(self._reversed_amounts)):
@@ -169,8 +170,8 @@ class LedgerImage:
 
     def _open_remains(self, row_version: int) -> Iterator[RemainsPart]:
         """There may be a million of them in every image, so they are encoded straight from their columns."""
-        pendings = Pendings(self._first_slot)
-        pendings.statuses = self._statuses
+        pendings = Pendings(0)
+        pendings.statuses, pendings.slots = self._statuses, self._slots
         pieces, count = list[bytes](), 0
         for part in self._remains:
             columns = (part.rows, *part.cells.all[: len(columns_of(row_version))])

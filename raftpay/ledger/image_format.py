@@ -114,11 +114,12 @@ class RefusalsPart(Struct, frozen=True, array_like=True, tag=12):
 
 
 class SwitchPart(Struct, frozen=True, array_like=True, tag=13):
-    """Books.switch and Movements.notes."""
+    """Books.switch, Movements.notes and Pendings.open_count."""
 
     row: int
     account: int
     notes: int
+    open_count: int
 
 
 class OpenedPart(Struct, frozen=True, array_like=True, tag=14):
@@ -140,7 +141,7 @@ class FailedPart(Struct, frozen=True, array_like=True, tag=4):
 
 
 class StatusesPart(Struct, frozen=True, array_like=True, tag=5):
-    """A part of Pendings.statuses."""
+    """A part of Pendings.statuses. Since version 5 only those of the blocks: the remains are open."""
 
     statuses: bytes
 
@@ -164,7 +165,7 @@ class FirstLimitsPart(Struct, frozen=True, array_like=True, tag=8):
 
 
 class ReversedPart(Struct, frozen=True, array_like=True, tag=9):
-    """Some pairs of Movements.reversed_amounts."""
+    """Some pairs of Movements.reversed_amounts. Since version 5 they follow from the blocks."""
 
     pairs: list[tuple[int, int]]
 

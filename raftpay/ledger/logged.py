@@ -1,6 +1,6 @@
 """Commands as they are in the log: a version byte, then the msgpack of a `Command`.
 
-Most commands only create transfers. Where compiled code is available, such a command stays as it is
+Most commands only create transfers and transactions. Where compiled code is available, such a command stays as it is
 (`TransferCommand`): only its rare transfers are ever decoded.
 """
 
@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from raftpay import native
-from raftpay.ledger.types import Account, Command, CreateTransfers, Transfer
+from raftpay.ledger.types import Account, Command, CreateTransactions, CreateTransfers, Transaction, Transfer
 
 if TYPE_CHECKING:
     from raftpay.native.applying import TransferCommand
 
 _decoder: Final = msgspec.msgpack.Decoder(Command)
 _decode_transfers: Final = msgspec.msgpack.Decoder(list[Transfer]).decode
+_decode_transaction: Final = msgspec.msgpack.Decoder(Transaction).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 _OLDER_FIELDS: Final = {kind: attrgetter(*kind.__struct_fields__[:-1]) for kind in (Account, Transfer)}
 # No flag of a transfer: `scan_transfers` adds it if one has metadata.
@@ -26,11 +27,14 @@ HAS_METADATA: Final = 1 << 16
 
 def read_command(payload: bytes) -> "Command | TransferCommand":
     """The command of a log entry. Raises ValueError or RecursionError if it cannot be decoded."""
-    compiled = native.applying.TransferCommand.read(payload, _decode_transfers) if native.IS_COMPILED else None
-    return compiled or _decoder.decode(memoryview(payload)[1:])
+    return (_try_read(payload) if native.IS_COMPILED else None) or _decoder.decode(memoryview(payload)[1:])
 
 
-def try_compile(request: CreateTransfers, time: int) -> "TransferCommand | None":
+def _try_read(payload: bytes) -> "TransferCommand | None":
+    return native.applying.TransferCommand.read(payload, _decode_transfers, _decode_transaction)
+
+
+def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "TransferCommand | None":
     """A decoded request as a command of its own for compiled code, if there is any and a log could hold the request."""
     if not native.IS_COMPILED:
         return None
@@ -38,7 +42,7 @@ def try_compile(request: CreateTransfers, time: int) -> "TransferCommand | None"
         payload = b"\0" + msgspec.msgpack.encode(Command(time, [request]))
     except (OverflowError, UnicodeEncodeError):
         return None
-    return native.applying.TransferCommand.read(payload, _decode_transfers)
+    return _try_read(payload)
 
 
 def encode_events(events: Sequence[Account | Transfer]) -> bytes:
@@ -57,3 +61,8 @@ def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:
     It is always 0 without compiled code.
     """
     return native.applying.scan_transfers(transfers) if native.IS_COMPILED else (0, 0, 0)
+
+
+def scan_transactions(transactions: bytes | memoryview) -> int:
+    """How many legs they have. As in scan_transfers, 0 means nothing; it is also the answer if any has conditions."""
+    return native.applying.scan_transactions(transactions) if native.IS_COMPILED else 0

@@ -3,6 +3,7 @@ sweep asks what is due.
 """
 
 from array import array
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final
@@ -10,7 +11,7 @@ from typing import Final
 from raftpay import native
 from raftpay.ledger.records import PendingStatus
 from raftpay.ledger.row import Cells, Movement
-from raftpay.ledger.transfers import PENDING
+from raftpay.ledger.transfers import PENDING, POST, VOID
 
 EXPIRIES_PER_COMMAND_MAX: Final = 1000
 NANOSECONDS: Final = 10**9
@@ -30,14 +31,27 @@ def expiry_of(pending: Movement) -> int:
     return pending.timestamp + pending.timeout_s * NANOSECONDS if pending.timeout_s else 0
 
 
+def status_after(flags: int) -> int:
+    """Of a pending transfer that a row with these flags has ended."""
+    return POSTED if flags & POST else VOIDED if flags & VOID else EXPIRED
+
+
+def place_of(slots: "array[int]", slot: int) -> int:
+    """Where the status of the slot is; -1 if it has left memory. slots: those of Pendings."""
+    if slot >= slots[-1]:
+        return len(slots) - 1 + slot - slots[-1]
+    place = bisect_left(slots, slot)
+    return place if slots[place] == slot else -1
+
+
 class Deadlines:
     """When pending transfers expire: a heap of (nanoseconds, slot). Ended ones stay in it until they surface.
 
-    statuses, first_slot: those of Pendings.
+    statuses, slots: those of Pendings.
     """
 
-    def __init__(self, statuses: "array[int]", first_slot: int) -> None:
-        self._statuses, self._first_slot = statuses, first_slot
+    def __init__(self, statuses: "array[int]", slots: "array[int]") -> None:
+        self._statuses, self._slots = statuses, slots
         self._heap: list[tuple[int, int]] = []
 
     def __len__(self) -> int:
@@ -70,31 +84,38 @@ class Deadlines:
         heapify(self._heap)
 
     def _is_open(self, entry: tuple[int, int]) -> bool:
-        return self._statuses[entry[1] - self._first_slot] == PENDING_OPEN
+        place = place_of(self._slots, entry[1])
+        return place >= 0 and self._statuses[place] == PENDING_OPEN
 
 
 class Pendings:
-    """Every transfer that was ever pending: one slot each, in order of creation, numbered from first_slot.
+    """The pending transfers: one slot each, in order of creation, numbered from first_slot.
 
-    One byte per slot stays for the life of the ledger. So neither showing a pending transfer nor refusing a second post
-    or void needs old rows, where an expiry could not be found anyway, since it has no id.
+    Since command version 4 a status leaves memory with its row, and is then read from the row that ended it
+    (History.statuses). Before that, all of them are part of the digest, and stay.
 
-    statuses: PENDING_OPEN, POSTED, VOIDED or EXPIRED for each slot. Changes once, from PENDING_OPEN.
+    statuses: PENDING_OPEN, POSTED, VOIDED or EXPIRED for each slot that is here. Changes once, from PENDING_OPEN.
+    slots: which those are: each one that is listed, ascending, and all from the last one on, which may be the next.
+    recalled: slot -> status, for those that the current command names and that have left memory.
     open_count: how many are PENDING_OPEN.
     deadlines: has every open slot that can expire.
     """
 
-    __slots__ = ("deadlines", "first_slot", "open_count", "statuses")
+    __slots__ = ("deadlines", "open_count", "recalled", "slots", "statuses")
 
     def __init__(self, first_slot: int) -> None:
-        self.first_slot = first_slot
-        self.statuses = array("B")
+        self.statuses, self.slots = array("B"), array("q", [first_slot])
+        self.recalled: dict[int, int] = {}
         self.open_count = 0
-        self.deadlines = (native.applying.Deadlines if native.IS_COMPILED else Deadlines)(self.statuses, first_slot)
+        self.deadlines = (native.applying.Deadlines if native.IS_COMPILED else Deadlines)(self.statuses, self.slots)
+
+    @property
+    def next_slot(self) -> int:
+        return self.slots[-1] + len(self.statuses) - (len(self.slots) - 1)
 
     def open(self, timestamp: int, timeout_s: int) -> int:
         """Registers another pending transfer. Returns its slot."""
-        slot = self.first_slot + len(self.statuses)
+        slot = self.next_slot
         self.statuses.append(PENDING_OPEN)
         self.open_count += 1
         if timeout_s:
@@ -110,36 +131,50 @@ class Pendings:
 
     def end(self, slot: int, status: int) -> None:
         assert self.is_open(slot)
-        self.statuses[slot - self.first_slot] = status
+        self.statuses[place_of(self.slots, slot)] = status
         self.open_count -= 1
 
     def take_back_end(self, slot: int) -> None:
         """Undoes an end by post or void. Its deadline is still there: none is dropped while a chain is open."""
         assert self.status(slot) in (POSTED, VOIDED)
-        self.statuses[slot - self.first_slot] = PENDING_OPEN
+        self.statuses[place_of(self.slots, slot)] = PENDING_OPEN
         self.open_count += 1
 
     def status(self, slot: int) -> int:
-        return self.statuses[slot - self.first_slot]
+        """Of a pending transfer that is in memory or recalled."""
+        status = self.try_status(slot)
+        return self.recalled[slot] if status is None else status
+
+    def try_status(self, slot: int) -> int | None:
+        """None if it has left memory, which only ended ones do."""
+        place = place_of(self.slots, slot)
+        return None if place < 0 else self.statuses[place]
 
     def is_open(self, slot: int) -> bool:
-        return self.statuses[slot - self.first_slot] == PENDING_OPEN
+        return self.try_status(slot) == PENDING_OPEN
 
-    def open_slots(self, first: int, last: int) -> Iterator[int]:
-        """The open slots among [first, last)."""
-        statuses = self.statuses[first - self.first_slot : last - self.first_slot].tobytes()
+    def open_slots(self, last: int) -> Iterator[int]:
+        """The open slots below `last`, while none has left memory."""
+        statuses = self.statuses[: last - self.slots[0]].tobytes()
         place = statuses.find(PENDING_OPEN)
         while place >= 0:
-            yield first + place
+            yield self.slots[0] + place
             place = statuses.find(PENDING_OPEN, place + 1)
 
-    def status_name(self, slot: int) -> PendingStatus:
-        return STATUS_NAMES[self.status(slot)]
+    def keep(self, first: int, last: int, kept: "array[int]", statuses: bytes) -> None:
+        """Of the slots [first, last), all but these leave memory. Those before `first` must be listed."""
+        start, dense = bisect_left(self.slots, first), self.slots[-1]
+        if last > dense:
+            self.statuses[start : place_of(self.slots, last)] = array("B", statuses)
+            self.slots[start:] = kept + array("q", [last])
+        else:
+            end = bisect_left(self.slots, last)
+            self.statuses[start:end], self.slots[start:end] = array("B", statuses), kept
 
     def open_among(self, cells: Cells) -> bytearray:
         """A 1 for each row that is an open pending transfer, else 0."""
         if native.IS_COMPILED:
-            return native.applying.open_among(cells, self.statuses, self.first_slot)
+            return native.applying.open_among(cells, self.statuses, self.slots)
         rows = zip(cells.flags, cells.links, strict=True)
         return bytearray(bool(flags & PENDING) and self.is_open(slot) for flags, slot in rows)
 

@@ -15,6 +15,7 @@ from raftpay.ledger.books import Books
 from raftpay.ledger.history import History
 from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.notes import details
+from raftpay.ledger.pendings import STATUS_NAMES
 from raftpay.ledger.permissions import prefix_of
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.records import (
@@ -313,9 +314,8 @@ class Queries:
 
     def _records(self, rows: Sequence[Movement]) -> Slices[list[TransferRecord]]:
         """With the present status of holds."""
-        yield from ()
-        status_name = self._books.pendings.status_name
-        return [self.record_of(row, status_name(row.link) if row.flags & PENDING else "") for row in rows]
+        statuses = iter((yield from self._all.statuses([row for row in rows if row.flags & PENDING])))
+        return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
 
     def record_of(self, movement: Movement, status: PendingStatus) -> TransferRecord:
         accounts = self._books.accounts

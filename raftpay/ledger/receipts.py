@@ -1,6 +1,6 @@
 """What the ledger tells about a transaction, and what it remembers of a refusal.
 
-Receipts are on the hot path, so they are encoded as msgpack arrays. native/applying_transactions.pxi writes the same.
+Receipts are on the hot path, so they are encoded as msgpack arrays. native/applying_receipts.pxi writes the same.
 """
 
 from typing import Final

@@ -1,15 +1,19 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""The ledger's one compiled path: transfers of all kinds, from the bytes of the log to the columns of the open block.
+"""The ledger's one compiled path: transfers and transactions, from the bytes of the log to the open block's columns.
 
 The Python code in ledger/ is the specification, and both work on the same tables. So whatever is rare (a malformed
 transfer, an import, an overflow, a target that is only on disk) is handed to Python with its chain, and the batch goes
-on here. tests/ledger/both_ways.py compares the two.
+on here. So is a transaction that has conditions, is a retry or is refused. tests/ledger/both_ways.py compares the two.
 
 applying_columns.pxi   Texts, in place of a list of str
 applying_tables.pxi    IdRows, Names and Deadlines, in place of dicts and a heap
+applying_events.pxi    reading a transfer
+applying_metadata.pxi  metadata as it is stored
 applying_commands.pxi  TransferCommand: reading a log entry
 applying_books.pxi     entering rows and taking them back, as books.py
-applying_rules.pxi     Engine: the checks and chains, as create_transfers.py and batches.py
+applying_receipts.pxi  the receipt of a transaction
+applying_rules.pxi     Engine: the checks, chains and transactions, as create_transfers.py, batches.py and
+                       create_transactions.py
 
 All memory belongs to Python objects (bytearray, array), which check every allocation and free themselves. Rows and
 times have 64 bits.
@@ -73,7 +77,12 @@ cdef enum:
     METADATA_PAIRS_MAX = 16
     METADATA_KEY_LENGTH_MAX = 40
     METADATA_VALUE_LENGTH_MAX = 255
+    METADATA_BYTES_MAX = 8192
     LEGS_MAX = 256
+    # The tags of requests, and NoteKind.TRANSACTION.
+    CREATE_TRANSFERS = 2
+    CREATE_TRANSACTIONS = 6
+    TRANSACTION = 5
     CHECKPOINT_ROWS = 32
     NANOSECONDS = 1000000000
     # How many transfers ahead memory is loaded.
@@ -129,6 +138,9 @@ SOURCE_CRC = RAFTPAY_SOURCE
 
 include "applying_columns.pxi"
 include "applying_tables.pxi"
+include "applying_events.pxi"
+include "applying_metadata.pxi"
 include "applying_commands.pxi"
 include "applying_books.pxi"
+include "applying_receipts.pxi"
 include "applying_rules.pxi"

@@ -83,7 +83,7 @@ cdef class View:
 
     cdef int reserve(self, TransferCommand command) except -1:
         for column in self.numbers:
-            _reserve(<array>column, command._count)
+            _reserve(<array>column, command._count + command._whole_count)
         for texts, size in (
             (self.ids, command._id_bytes),
             (self.references, command._reference_bytes),
@@ -93,7 +93,7 @@ cdef class View:
             (self.transaction_ids, 0),
         ):
             (<Texts>texts).reserve(size)
-            _reserve((<Texts>texts)._ends, command._count)
+            _reserve((<Texts>texts)._ends, command._count + command._whole_count)
         return 0
 
     cdef inline int append(self, Row *row) except -1:
@@ -136,24 +136,6 @@ cdef inline Py_ssize_t _last_not_above(list numbers, int64 wanted) except -2:
         else:
             high = middle
     return low - 1
-
-
-cdef inline Py_ssize_t _place_of(array ascending, int64 wanted) except -1:
-    """Where the number is. It must be there."""
-    cdef const int64 *numbers = ascending.data.as_longlongs
-    cdef Py_ssize_t low = 0, half, count = Py_SIZE(ascending), guess
-    if count > 2 * NEAR and numbers[0] <= wanted < numbers[count - 1]:
-        # The numbers are often spread evenly, and each step of the search below waits for memory.
-        guess = <Py_ssize_t>(<double>(wanted - numbers[0]) / (numbers[count - 1] - numbers[0]) * (count - 1))
-        guess = min(max(guess - NEAR, 0), count - 1 - 2 * NEAR)
-        if numbers[guess] <= wanted < numbers[guess + 2 * NEAR]:
-            low, count = guess, 2 * NEAR
-    while count > 1:
-        half = count // 2
-        low += half if numbers[low + half] <= wanted else 0
-        count -= half
-    assert count and numbers[low] == wanted
-    return low
 
 
 cdef struct Balances:
@@ -287,7 +269,8 @@ cdef class Tables:
 
     Between `_begin` and `_end`, the numbers below belong to this class and Python must not use the books.
     _views: those in use, by the number of their block, or -1 - the number of their part.
-    _first_row: of the first block. _volume, _opened: what is still to be added to Books.volume and Pendings.open_count.
+    _first_row: of the first block. _volume, _opened, _noted: what is still to be added to Books.volume,
+        Pendings.open_count and Movements.notes.
     """
 
     cdef object _books, _transfers, _pendings, _remains, _reversed
@@ -298,7 +281,7 @@ cdef class Tables:
     cdef View _open
     cdef array _pending_rows
     cdef Balances _of
-    cdef int64 _base, _first_row, _last_timestamp, _opened
+    cdef int64 _base, _first_row, _last_timestamp, _opened, _noted
     cdef wide _volume
 
     def __init__(self, books):
@@ -326,7 +309,9 @@ cdef class Tables:
         self._books.volume += _int_of(self._volume)
         if self._opened:
             self._pendings.open_count += self._opened
-        self._volume = self._opened = 0
+        if self._noted:
+            self._transfers.notes += self._noted
+        self._volume = self._opened = self._noted = 0
         if self._views:
             for view in self._views.values():
                 if view.ended:
@@ -401,7 +386,7 @@ cdef class Tables:
         row.row = self._open.first + self._open.count()
         row.link, row.target_amount, row.target_id = NO_LINK, 0, Span(NULL, 0)
         if row.flags & PENDING:
-            row.link = self._deadlines._first_slot + Py_SIZE(self._deadlines._statuses)
+            row.link = self._deadlines.next_slot()
             _append[uint8_t](self._deadlines._statuses, PENDING_OPEN)
             _append[int64](self._pending_rows, row.row)
             self._opened += 1
@@ -427,6 +412,18 @@ cdef class Tables:
             self._checkpoints, <array>self._histories[row.credit], &self._of, row.credit, row.row, self._base
         )
         return 0
+
+    cdef int _note_transaction(self, Span id_, uint64 fingerprint, Span metadata, Span caller, int64 first) except -1:
+        """Books.note for a transaction without conditions. first: the place of its first leg in the open block."""
+        cdef Row row
+        row.id, row.metadata, row.caller = id_, metadata, caller
+        row.reference = row.target_id = row.transaction_id = Span(NULL, 0)
+        row.debit = row.credit = self._open.debits.data.as_ints[first]
+        row.amount = row.target_amount = row.timeout_s = 0
+        row.timestamp, row.code, row.flags, row.link = self._last_timestamp, TRANSACTION, NOTE, self._open.first + first
+        self._rows.put(fingerprint, self._open.first + self._open.count())
+        self._noted += 1
+        return self._open.append(&row)
 
     cdef int _take_back(self, uint64 fingerprint) except -1:
         """Books._take_back. fingerprint: of the last row's id."""

@@ -1,292 +1,103 @@
-# Reading transfers from msgpack, without an object for each. Part of applying.pyx.
+# A log entry of transfers and transactions, read without an object for each. Part of applying.pyx.
 
-cdef struct Text:
-    uint32_t start, size  # in the payload
-
-
-cdef struct Event:
-    # A Transfer of ledger/types.py. Unless it is_clean, only `whole` and the flags mean anything.
-    Text id, debit_account, credit_account, reference, currency, target_id
-    Text metadata  # a msgpack map of texts; empty for no pairs
-    int64 amount, timeout_s  # amount: NO_AMOUNT for None
-    uint16_t code, flags
-    # is_clean: every field is within its limits, so the full decoder accepts it, too.
-    # is_usual: moreover, it passes all checks of form and is no import.
-    uint8_t is_clean, is_usual
-    Text whole
-    uint64 fingerprint, debit_fingerprint, credit_fingerprint, target_fingerprint
-    int32_t debit, credit  # account rows, UNKNOWN or UNNAMED
-    int32_t likely_debit, likely_credit  # the same, or those of its target; only for loading memory ahead
+cdef struct Whole:
+    # A Transaction of ledger/types.py. Its legs are the events [first, end). Unless it is_usual, Python decides.
+    Text id, metadata, whole
+    Py_ssize_t first, end
+    uint64 fingerprint
+    bint is_usual
 
 
-cdef struct Log:
-    const uint8_t *payload
-    uint32_t at, end
-    bint is_odd  # Something was found that only the full decoder understands.
-
-
-cdef inline Span _span(const uint8_t *payload, Text text) noexcept:
-    return Span(<const char *>payload + text.start, text.size)
-
-
-cdef inline void _expect(Log *log, bint is_understood) noexcept:
-    if not is_understood:
-        log.is_odd = True
-
-
-cdef inline uint64 _read_big_endian(Log *log, uint32_t size) noexcept:
-    cdef uint64 number = 0
-    if log.end - log.at < size:
-        log.is_odd = True
-        return 0
-    for _ in range(size):
-        number = number << 8 | log.payload[log.at]
-        log.at += 1
-    return number
-
-
-cdef inline int64 _read_number(Log *log) noexcept:
-    """Numbers from 2^63 on come out negative, with the same bits."""
-    cdef uint64 head = _read_big_endian(log, 1), sign
-    if head < 0x80 or head >= 0xE0:
-        return <int8_t>head
-    if 0xCC <= head <= 0xCF:
-        return <int64>_read_big_endian(log, 1 << (head - 0xCC))
-    if 0xD0 <= head <= 0xD3:
-        sign = 1ULL << ((8 << (head - 0xD0)) - 1)
-        return <int64>((_read_big_endian(log, 1 << (head - 0xD0)) ^ sign) - sign)
-    log.is_odd = True
-    return 0
-
-
-cdef inline uint32_t _read_array(Log *log) noexcept:
-    """The number of its elements."""
-    cdef uint64 head = _read_big_endian(log, 1)
-    if head & 0xF0 == 0x90:
-        return head & 0x0F
-    if head == 0xDC or head == 0xDD:
-        return <uint32_t>_read_big_endian(log, 2 if head == 0xDC else 4)
-    log.is_odd = True
-    return 0
-
-
-cdef inline Text _read_text(Log *log) noexcept:
-    cdef uint64 size = _read_big_endian(log, 1)
-    if size & 0xE0 == 0xA0:
-        size &= 0x1F
-    elif 0xD9 <= size <= 0xDB:
-        size = _read_big_endian(log, 1 << (size - 0xD9))
-    else:
-        log.is_odd = True
-    if log.is_odd or log.end - log.at < size:
-        log.is_odd = True
-        return Text(0, 0)
-    log.at += <uint32_t>size
-    return Text(log.at - <uint32_t>size, <uint32_t>size)
-
-
-cdef inline bint _is_printable(const char *text, Py_ssize_t size) noexcept:
-    """Whether each byte is one of 0x21-0x7e."""
-    cdef uint64 word, wrong = 0, ones = 0x0101010101010101ULL
-    cdef Py_ssize_t place
-    if size < 8:
-        for place in range(size):
-            wrong |= not 0x21 <= text[place] <= 0x7E
-        return not wrong
-    # Eight at a time. The highest bit of a byte is set if it is above 0x7f, or is 0x7f, or below 0x21.
-    for place in range(0, size, 8):
-        memcpy(&word, text + min(place, size - 8), 8)
-        wrong |= word | (word + ones) | (word - 0x21 * ones)
-    return not wrong & 0x80 * ones
-
-
-cdef inline bint _is_id_or_empty(Log *log, Text text) noexcept:
-    """As forms.is_id."""
-    return text.size <= ID_LENGTH_MAX and _is_printable(<const char *>log.payload + text.start, text.size)
-
-
-cdef bint _is_text(Span text, Py_ssize_t length_max) except -1:
-    """Whether it is UTF-8 of at most so many characters."""
-    if _is_ascii(text):
-        return text.size <= length_max
-    try:
-        return len(text.at[: text.size].decode()) <= length_max
-    except UnicodeDecodeError:
-        return False
-
-
-cdef inline uint32_t _read_map(Log *log) noexcept:
-    """The number of its pairs; 0 for None."""
-    cdef uint64 head = _read_big_endian(log, 1)
-    if head & 0xF0 == 0x80:
-        return head & 0x0F
-    if head == 0xDE or head == 0xDF:
-        return <uint32_t>_read_big_endian(log, 2 if head == 0xDE else 4)
-    _expect(log, head == 0xC0)
-    return 0
-
-
-cdef inline Text _read_metadata(Log *log) noexcept:
-    cdef uint32_t start = log.at, pairs = _read_map(log)
-    for _ in range(pairs):
-        _read_text(log)
+cdef int _skip_conditions(Log *log) except -1:
+    """Returns whether there were any. Only Python looks into them."""
+    cdef uint32_t count = _read_array(log), fields
+    for _ in range(count):
+        fields = _read_array(log)
+        _expect(log, 1 <= fields <= 4)
         _read_text(log)
         if log.is_odd:
-            return Text(0, 0)
-    return Text(start, log.at - start if pairs else 0)
+            break
+        for _ in range(fields - 1):
+            # None, false and true.
+            if log.at < log.end and log.payload[log.at] in (0xC0, 0xC2, 0xC3):
+                log.at += 1
+            else:
+                _read_number(log)
+    return count != 0
 
 
-cdef bint _is_metadata(const uint8_t *payload, Text metadata) except -1:
-    """Whether the number of pairs, keys and values are within their limits. It has been read before."""
-    cdef Log log = Log(payload, metadata.start, metadata.start + metadata.size, False)
-    cdef uint32_t pairs = _read_map(&log)
-    cdef Span key
-    for _ in range(pairs):
-        key = _span(payload, _read_text(&log))
-        if not key.size or not _is_text(key, METADATA_KEY_LENGTH_MAX):
-            return False
-        if not _is_text(_span(payload, _read_text(&log)), METADATA_VALUE_LENGTH_MAX):
-            return False
-    return pairs <= METADATA_PAIRS_MAX
+cdef inline Text _read_leg_head(Log *log, uint32_t *fields, uint32_t *legs) noexcept:
+    """Reads a transaction up to its first leg. Returns its id."""
+    fields[0] = _read_array(log)
+    _expect(log, 2 <= fields[0] <= 5)
+    cdef Text id_ = _read_text(log)
+    legs[0] = _read_array(log)
+    _expect(log, _is_id_or_empty(log, id_) and 0 < legs[0] <= LEGS_MAX)
+    return id_
 
 
-cdef inline int _read_event(Log *log, Event *event) except -1:
-    """The fields are those of ledger/types.py, in their order; the last ones may be missing."""
-    event.whole.start = log.at
-    cdef uint32_t fields = _read_array(log)
-    _expect(log, 4 <= fields <= 12)
-    event.id = _read_text(log)
-    event.debit_account = _read_text(log)
-    event.credit_account = _read_text(log)
-    cdef bint is_none = log.at < log.end and log.payload[log.at] == 0xC0
-    log.at += is_none
-    event.amount = NO_AMOUNT if is_none else _read_number(log)
-    cdef int64 code = _read_number(log) if fields > 4 else 0
-    cdef int64 flags = _read_number(log) if fields > 5 else 0
-    event.reference = _read_text(log) if fields > 6 else Text(0, 0)
-    event.currency = _read_text(log) if fields > 7 else Text(0, 0)
-    event.target_id = _read_text(log) if fields > 8 else Text(0, 0)
-    event.timeout_s = _read_number(log) if fields > 9 else 0
-    cdef int64 timestamp = _read_number(log) if fields > 10 else 0
-    event.metadata = _read_metadata(log) if fields > 11 else Text(0, 0)
-    event.code, event.flags, event.whole.size = <uint16_t>code, <uint16_t>flags, log.at - event.whole.start
-    event.is_clean = (
-        (is_none or event.amount >= 0)
-        and code == event.code
-        and flags == event.flags
-        and event.timeout_s >= 0
-        and timestamp >= 0
-        and _is_id_or_empty(log, event.id)
-        and _is_id_or_empty(log, event.debit_account)
-        and _is_id_or_empty(log, event.credit_account)
-        and _is_id_or_empty(log, event.currency)
-        and _is_id_or_empty(log, event.target_id)
-        and (not event.reference.size or _is_text(_span(log.payload, event.reference), REFERENCE_LENGTH_MAX))
-        and (not event.metadata.size or _is_metadata(log.payload, event.metadata))
-    )
-    event.is_usual = event.is_clean and not timestamp and not event.metadata.size
-    return 0
-
-
-cdef inline bint _has_valid_form(Event *event) noexcept:
-    """As create_transfers.check_form, for a clean event. It compares fingerprints, so it may refuse a valid one."""
-    cdef int flags = event.flags & ~LINKED
-    if not event.id.size or (event.debit_account.size and event.debit_fingerprint == event.credit_fingerprint):
-        return False
-    if flags == POST or flags == VOID or flags == REVERSAL:
-        if flags == REVERSAL and (event.debit_account.size or event.credit_account.size):
-            return False
-        return event.target_id.size != 0 and event.target_fingerprint != event.fingerprint and not event.timeout_s
-    if not event.debit_account.size or not event.credit_account.size or event.target_id.size:
-        return False
-    if event.amount == NO_AMOUNT or flags & ~(PENDING | BALANCING | CLOSING | MAKER_ONLY):
-        return False
-    return flags & PENDING != 0 or not (event.timeout_s or flags & (CLOSING | MAKER_ONLY))
-
-
-cdef inline uint64 _fingerprint(Span text) noexcept:
-    return hash_of(text.at, text.size) if text.size else 0
-
-
-def scan_transfers(events):
-    """As logged.scan_transfers."""
+def scan_transactions(events):
+    """As logged.scan_transactions."""
     cdef Py_buffer view
     PyObject_GetBuffer(events, &view, PyBUF_SIMPLE)
     try:
-        return _scan(Log(<const uint8_t *>view.buf, 0, <uint32_t>view.len, view.len > PAYLOAD_BYTES_MAX))
+        return _count_legs(Log(<const uint8_t *>view.buf, 0, <uint32_t>view.len, view.len > PAYLOAD_BYTES_MAX))
     finally:
         PyBuffer_Release(&view)
 
 
-cdef tuple _scan(Log log):
+cdef Py_ssize_t _count_legs(Log log) except -1:
     cdef Event event
-    cdef uint32_t count = _read_array(&log)
-    cdef int flags = 0, last_flags = 0
-    for _ in range(count):
-        _read_event(&log, &event)
-        if log.is_odd or not event.is_clean:
-            return 0, 0, 0
-        flags, last_flags = flags | event.flags | (HAS_METADATA if event.metadata.size else 0), event.flags
-    return count if log.at == log.end else 0, flags, last_flags
-
-
-def without_no_metadata(bytes transfers not None):
-    """For logged.encode_events. transfers: as msgspec encodes them. None if a field has the wrong type."""
-    cdef Log log = Log(transfers, 0, <uint32_t>len(transfers), len(transfers) > PAYLOAD_BYTES_MAX)
-    cdef bytearray made = bytearray(len(transfers))
-    cdef char *to = PyByteArray_AS_STRING(made)
-    cdef uint32_t count = _read_array(&log), size = log.at, start, end
-    cdef int field
-    memcpy(to, log.payload, size)
-    for _ in range(count):
-        start = log.at
-        _expect(&log, _read_big_endian(&log, 1) == 0x9C)
-        for field in range(11):
-            if field < 3 or 6 <= field <= 8:
-                _read_text(&log)
-            elif log.at < log.end and log.payload[log.at] == 0xC0:
-                log.at += 1
-            else:
-                _read_number(&log)
-        end = log.at
-        if _read_metadata(&log).size:
-            end = log.at
-        if log.is_odd:
-            return None
-        memcpy(to + size, log.payload + start, end - start)
-        to[size] = <char>(0x9C if end == log.at else 0x9B)
-        size += end - start
-    return None if log.is_odd else to[:size]
+    cdef Text metadata
+    cdef uint32_t fields, legs
+    cdef Py_ssize_t count = 0
+    for _ in range(_read_array(&log)):
+        _read_leg_head(&log, &fields, &legs)
+        for _ in range(0 if log.is_odd else legs):
+            _read_event(&log, &event)
+            _expect(&log, event.is_clean)
+        _expect(&log, fields < 3 or not _read_array(&log))
+        metadata = _read_metadata(&log) if fields > 3 else Text(0, 0)
+        _expect(&log, fields < 5 or not _read_text(&log).size)
+        if log.is_odd or (metadata.size and not _is_metadata(log.payload, metadata)):
+            return 0
+        count += legs
+    return count if log.at == log.end and not log.is_odd else 0
 
 
 @cython.final
 cdef class TransferCommand:
-    """A command that only creates transfers, of any kind and form.
+    """A command that only creates transfers, of any kind and form, and transactions that have legs.
 
-    time: the command's. sizes: how many transfers each request has. _callers: who made it.
-    _payload: the log entry; the texts of _events are in it. _decode: makes Transfers of a msgpack array.
+    time: the command's. sizes: how many transfers or transactions each request has. are_whole: which of the two.
+    _callers: who made each request.
+    _payload: the log entry, and after it the texts that were made from it: ids of legs, and metadata as it is stored.
+        While the entry is read, those are in the first _made_size bytes of _made.
+    _events: the transfers and legs. _wholes: the transactions.
+    _decode, _decode_whole: make Transfers of a msgpack array, and a Transaction.
     _id_bytes, _reference_bytes, _target_bytes: how long those texts are together.
     """
 
     cdef readonly int64 time
-    cdef readonly list sizes
+    cdef readonly list sizes, are_whole
     cdef list _callers
     cdef Text _last_caller
     cdef bytes _payload
-    cdef object _decode
-    cdef bytearray _memory
+    cdef object _decode, _decode_whole
+    cdef bytearray _memory, _whole_memory, _made
     cdef Event *_events
-    cdef Py_ssize_t _count, _id_bytes, _reference_bytes, _target_bytes
+    cdef Whole *_wholes
+    cdef Py_ssize_t _size, _count, _whole_count, _made_size, _id_bytes, _reference_bytes, _target_bytes
 
     def __len__(self):
-        return self._count
+        return self._size
 
     @classmethod
-    def read(cls, bytes payload not None, decode):
+    def read(cls, bytes payload not None, decode, decode_whole):
         """The command in a log entry (a version byte, then a Command); None if it is anything else, or corrupt."""
         cdef TransferCommand command = TransferCommand.__new__(TransferCommand)
-        command._payload, command._decode, command.sizes, command._memory = payload, decode, [], bytearray()
-        command._callers = []
+        command._payload, command._decode, command._decode_whole = payload, decode, decode_whole
+        command.sizes, command.are_whole, command._callers, command._memory = [], [], [], bytearray()
         try:
             return command if command._read() else None
         except ValueError:
@@ -295,22 +106,37 @@ cdef class TransferCommand:
     cdef bint _read(self) except -1:
         cdef Py_ssize_t size = len(self._payload)
         cdef Log log = Log(self._payload, 1, <uint32_t>size, not 0 < size <= PAYLOAD_BYTES_MAX)
+        cdef int64 tag
+        cdef uint32_t fields
         if log.is_odd or _read_array(&log) != 2:
             return False
         self.time = _read_number(&log)
         # No transfer's time overflows: there are fewer of them than bytes.
         _expect(&log, 0 <= self.time <= AMOUNT_MAX - log.end)
         for _ in range(_read_array(&log)):
-            # A CreateTransfers has the tag 2.
             fields = _read_array(&log)
-            _expect(&log, 2 <= fields <= 3 and _read_number(&log) == 2)
+            tag = _read_number(&log)
             size = _read_array(&log)
             # A transfer has at least 5 bytes, so a false size cannot ask for much memory.
-            if log.is_odd or size > (log.end - log.at) // 5 or not self._read_request(&log, size):
+            if log.is_odd or not 2 <= fields <= 3 or size > (log.end - log.at) // 5:
                 return False
+            if tag == CREATE_TRANSFERS:
+                self._read_transfers(&log, size)
+            elif tag == CREATE_TRANSACTIONS:
+                self._read_transactions(&log, size)
+            else:
+                return False
+            self._size += size
             self.sizes.append(size)
+            self.are_whole.append(tag == CREATE_TRANSACTIONS)
             self._read_caller(&log, fields > 2)
-        return self._count and log.at == log.end and not log.is_odd
+        if not self._count or log.at != log.end or log.is_odd:
+            return False
+        if self._made_size:
+            self._payload += memoryview(self._made)[: self._made_size]
+            self._made = None
+        self._examine()
+        return True
 
     cdef int _read_caller(self, Log *log, bint is_named) except -1:
         cdef Text caller = _read_text(log) if is_named else Text(0, 0)
@@ -322,18 +148,117 @@ cdef class TransferCommand:
             self._callers.append(self._callers[len(self._callers) - 1])
         return 0
 
-    cdef bint _read_request(self, Log *log, Py_ssize_t size) except -1:
-        cdef Event *event
+    cdef int _read_events(self, Log *log, Py_ssize_t size) except -1:
         cdef Py_ssize_t place
-        PyByteArray_Resize(self._memory, (self._count + size) * sizeof(Event))
+        _make_room(self._memory, (self._count + size) * sizeof(Event))
         self._events = <Event *>PyByteArray_AS_STRING(self._memory)
         for place in range(self._count, self._count + size):
-            event = &self._events[place]
-            _read_event(log, event)
+            _read_event(log, &self._events[place])
             if log.is_odd:
-                return False
-            if not event.is_clean:
+                return 0
+            if not self._events[place].is_clean:
                 self.decoded(place, place + 1)  # raises now, not when half of the command is applied
+        self._count += size
+        return 0
+
+    cdef int _read_transfers(self, Log *log, Py_ssize_t size) except -1:
+        cdef Py_ssize_t place, first = self._count
+        self._read_events(log, size)
+        for place in range(first, self._count):
+            if self._events[place].metadata.size:
+                self._store_metadata(log, &self._events[place], Text(0, 0))
+        return 0
+
+    cdef int _read_transactions(self, Log *log, Py_ssize_t size) except -1:
+        cdef Whole *whole
+        cdef uint32_t fields, legs
+        cdef bint has_conditions, is_clean
+        if self._whole_memory is None:
+            self._whole_memory = bytearray()
+        _make_room(self._whole_memory, (self._whole_count + size) * sizeof(Whole))
+        self._wholes = <Whole *>PyByteArray_AS_STRING(self._whole_memory)
+        for _ in range(size):
+            whole = &self._wholes[self._whole_count]
+            whole.whole.start, whole.first = log.at, self._count
+            whole.id = _read_leg_head(log, &fields, &legs)
+            self._read_events(log, 0 if log.is_odd else legs)
+            has_conditions = fields > 2 and _skip_conditions(log)
+            whole.metadata = _read_metadata(log) if fields > 3 else Text(0, 0)
+            # A reversal needs rows that only Python can load.
+            _expect(log, fields < 5 or not _read_text(log).size)
+            if log.is_odd:
+                return 0
+            whole.end, whole.whole.size = self._count, log.at - whole.whole.start
+            is_clean = not has_conditions and (not whole.metadata.size or _is_metadata(log.payload, whole.metadata))
+            if not is_clean:
+                self.decoded_whole(whole)  # raises now
+            whole.is_usual = is_clean and whole.id.size != 0
+            self._complete_legs(log, whole)
+            self._whole_count += 1
+        return 0
+
+    cdef int _complete_legs(self, Log *log, Whole *whole) except -1:
+        """As create_transactions.completed."""
+        cdef Event *leg
+        cdef Py_ssize_t place
+        cdef Text shared = whole.metadata
+        if whole.is_usual and shared.size:
+            whole.metadata = self._made_metadata(log, shared, Text(0, 0))
+            whole.is_usual = whole.metadata.size != 0
+        for place in range(whole.first, whole.end):
+            leg = &self._events[place]
+            if not leg.id.size:
+                leg.id = self._made_id(log, whole.id, place - whole.first)
+            if not whole.is_usual or leg.flags & LINKED or leg.id.size > ID_LENGTH_MAX:
+                leg.is_usual = False
+            elif leg.metadata.size:
+                self._store_metadata(log, leg, shared)
+            else:
+                leg.metadata = whole.metadata
+            leg.flags |= LINKED if place + 1 < whole.end else 0
+        return 0
+
+    # Texts that are made while the entry is read.
+
+    cdef inline char *_room(self, Py_ssize_t size) except NULL:
+        if self._made is None:
+            self._made = bytearray()
+        _make_room(self._made, self._made_size + size)
+        return PyByteArray_AS_STRING(self._made) + self._made_size
+
+    cdef inline Text _keep(self, Log *log, Py_ssize_t size) noexcept:
+        """The text that was just written into the room."""
+        self._made_size += size
+        _expect(log, log.end + self._made_size <= PAYLOAD_BYTES_MAX)
+        return Text(<uint32_t>(log.end + self._made_size - size), <uint32_t>size)
+
+    cdef Text _made_id(self, Log *log, Text of, int index) except *:
+        """As create_transactions.leg_id."""
+        cdef int place, digits = 1 if index < 10 else 2 if index < 100 else 3
+        cdef char *to = self._room(of.size + 1 + digits)
+        memcpy(to, log.payload + of.start, of.size)
+        to[of.size] = c'/'
+        for place in range(digits, 0, -1):
+            to[of.size + place] = <char>(c'0' + index % 10)
+            index //= 10
+        return self._keep(log, of.size + 1 + digits)
+
+    cdef Text _made_metadata(self, Log *log, Text shared, Text own) except *:
+        """Empty if Python must decide."""
+        return self._keep(log, _put_metadata(self._room(3 * (shared.size + own.size)), log.payload, shared, own))
+
+    cdef int _store_metadata(self, Log *log, Event *event, Text shared) except -1:
+        if event.is_usual:
+            event.metadata = self._made_metadata(log, shared, event.metadata)
+            event.is_usual = event.metadata.size != 0
+        return 0
+
+    cdef int _examine(self) except -1:
+        """Adds the fingerprints and the checks of form, once all texts are in the payload."""
+        cdef Event *event
+        cdef Py_ssize_t place
+        for place in range(self._count):
+            event = &self._events[place]
             event.fingerprint = _fingerprint(self.span(event.id))
             event.debit_fingerprint = _fingerprint(self.span(event.debit_account))
             event.credit_fingerprint = _fingerprint(self.span(event.credit_account))
@@ -342,8 +267,10 @@ cdef class TransferCommand:
             self._id_bytes += event.id.size
             self._reference_bytes += event.reference.size
             self._target_bytes += event.target_id.size
-        self._count += size
-        return True
+        for place in range(self._whole_count):
+            self._wholes[place].fingerprint = _fingerprint(self.span(self._wholes[place].id))
+            self._id_bytes += self._wholes[place].id.size
+        return 0
 
     cdef inline Span span(self, Text text) noexcept:
         return _span(<const uint8_t *>PyBytes_AS_STRING(self._payload), text)
@@ -356,3 +283,12 @@ cdef class TransferCommand:
         cdef Text last = self._events[end - 1].whole
         head = b"\xdd" + int(end - first).to_bytes(4, "big")
         return self._decode(head + self._payload[self._events[first].whole.start : last.start + last.size])
+
+    cdef object decoded_whole(self, Whole *whole):
+        return self._decode_whole(self._payload[whole.whole.start : whole.whole.start + whole.whole.size])
+
+
+cdef inline int _make_room(bytearray memory, Py_ssize_t size) except -1:
+    if size > PyByteArray_GET_SIZE(memory):
+        PyByteArray_Resize(memory, size + PyByteArray_GET_SIZE(memory) // 2)
+    return 0

@@ -74,33 +74,37 @@ cdef inline void _balance(Balances *of, Row *row) noexcept:
 cdef class Engine(Tables):
     """Applies TransferCommands to one Books, and expires its pending transfers.
 
-    ask: batches.create_events with the books' TransferCreator. is_recorded: create_transfers.RECORDED.
-    answered: how many transfers got their result here, without Python.
-    _command, _version, _results: of the command that is being applied.
+    ask: batches.create_events with the books' TransferCreator. ask_whole: TransactionCreator.create.
+    is_recorded: create_transfers.RECORDED.
+    answered: how many transfers and legs got their result here, without Python.
+    _command, _version, _results, _receipts: of the command that is being applied. _shift: in a request of transfers,
+        what to add to the place of an event for that of its result, and for its time.
     _name, _caller: who makes the current request; the same in UTF-8. _is_limited: to some accounts. Such a caller's
         refusals and targets are left to Python.
     """
 
-    cdef object _ask, _accounts
+    cdef object _ask, _ask_whole, _accounts
     cdef tuple _is_recorded
-    cdef list _currencies, _results
+    cdef list _currencies, _names, _results, _receipts
+    cdef bytearray _receipt
     cdef dict _failed_ids, _recalled
     cdef TransferCommand _command
     cdef int _version
-    cdef Py_ssize_t _next_prefetch
+    cdef Py_ssize_t _next_prefetch, _shift
     cdef bint _has_one_currency, _is_limited
     cdef str _name
     cdef bytes _caller
     cdef readonly int64 answered
 
-    def __init__(self, books, ask, tuple is_recorded not None):
+    def __init__(self, books, ask, ask_whole, tuple is_recorded not None):
         Tables.__init__(self, books)
-        self._ask, self._is_recorded = ask, is_recorded
+        self._ask, self._ask_whole, self._is_recorded = ask, ask_whole, is_recorded
+        self._names, self._receipt = books.accounts.ids, bytearray(RECEIPT_BYTES_MAX)
         self._accounts, self._currencies = books.accounts, books.accounts.currencies
         self._failed_ids, self._recalled = books.failed_ids, books.transfers.recalled
 
     def ids_to_recall(self, TransferCommand command not None):
-        """The ids of its transfers, and those of their targets that are not in memory. None is empty."""
+        """The ids of its transfers and transactions, and those of targets that are not in memory. None is empty."""
         cdef Texts ids = Texts()
         cdef Event *event
         cdef Py_ssize_t place
@@ -112,6 +116,9 @@ cdef class Engine(Tables):
         for place in range(command._count):
             if command._events[place].id.size:
                 ids.add(command.span(command._events[place].id))
+        for place in range(command._whole_count):
+            if command._wholes[place].id.size:
+                ids.add(command.span(command._wholes[place].id))
         if not command._target_bytes:
             return ids
         self._begin()
@@ -149,23 +156,34 @@ cdef class Engine(Tables):
         self._end()
 
     def create(self, TransferCommand command not None, int version):
-        """Tries all transfers of the command. Returns one result number each."""
-        cdef Py_ssize_t first = 0, size
-        cdef list results = [CREATED] * command._count
+        """Tries all events of the command. Returns a result number for each, and a receipt for each transaction."""
+        cdef Py_ssize_t first = 0, done = 0, number, place, size
+        cdef Whole *whole = command._wholes
+        cdef list results = [CREATED] * command._size, receipts = []
+        self._receipts = receipts
         self._command, self._version, self._results, self._next_prefetch = command, version, results, 0
         self._has_one_currency = len(self._accounts.shared_currencies) == 1
         self._find_accounts()
         self._begin()
         self._open.reserve(command)
-        self._rows.reserve(command._count)
+        self._rows.reserve(command._count + command._whole_count)
         self._name = None
-        for size, name in zip(command.sizes, command._callers):
-            self._serve(name)
-            self._create_request(first, first + size)
-            first += size
+        for number in range(len(command.sizes)):
+            size = command.sizes[number]
+            self._serve(command._callers[number])
+            if command.are_whole[number]:
+                for place in range(done, done + size):
+                    self._create_whole(whole, place)
+                    first = whole.end
+                    whole += 1
+            else:
+                self._shift = done - first
+                self._create_request(first, first + size)
+                first += size
+            done += size
         self._end()
-        self._command = self._results = None
-        return results
+        self._command = self._results = self._receipts = None
+        return results, receipts
 
     cdef inline int _serve(self, str name) except -1:
         if name is not self._name:
@@ -244,9 +262,10 @@ cdef class Engine(Tables):
 
     cdef int _hand_over(self, Py_ssize_t first, Py_ssize_t end, bint is_import) except -1:
         self._end()
-        results = self._ask(self._command.decoded(first, end), self._command.time + first, is_import=is_import)
+        time = self._command.time + first + self._shift
+        results = self._ask(self._command.decoded(first, end), time, is_import=is_import)
         assert len(results) == end - first
-        self._results[first:end] = results
+        self._results[first + self._shift : end + self._shift] = results
         return self._begin()
 
     cdef inline bint _try_chain(self, Py_ssize_t first, Py_ssize_t end) except -1:
@@ -258,7 +277,7 @@ cdef class Engine(Tables):
         for failed in range(first, end):
             if failed >= self._next_prefetch:
                 self._prefetch(failed)
-            result = self._create(&events[failed], self._command.time + failed)
+            result = self._create(&events[failed], self._command.time + failed + self._shift, Span(NULL, 0))
             if result != CREATED:
                 break
         else:
@@ -271,7 +290,7 @@ cdef class Engine(Tables):
         if result == EXISTS and failed == first:
             return self._try_repeated(first, end)
         for place in range(first, end):
-            self._results[place] = result if place == failed else LINKED_EVENT_FAILED
+            self._results[place + self._shift] = result if place == failed else LINKED_EVENT_FAILED
         if self._is_recorded[result]:
             self._books.record_failure(self._command.text(events[failed].id), result)
         return True
@@ -288,8 +307,48 @@ cdef class Engine(Tables):
             if not self._repeats(event, &found):
                 return False
         for place in range(first, end):
-            self._results[place] = EXISTS
+            self._results[place + self._shift] = EXISTS
         return True
+
+    # Transactions.
+
+    cdef int _create_whole(self, Whole *whole, Py_ssize_t place) except -1:
+        """place: that of its result."""
+        if whole.is_usual and self._try_whole(whole, self._command.time + place):
+            self.answered += whole.end - whole.first
+            return 0
+        self._end()
+        self._results[place], receipt = self._ask_whole(self._command.decoded_whole(whole), self._command.time + place)
+        self._receipts.append(receipt)
+        return self._begin()
+
+    cdef bint _try_whole(self, Whole *whole, int64 time) except -1:
+        """Enters a new transaction. Returns False, with nothing done, unless it takes effect."""
+        cdef Event *events = self._command._events
+        cdef Span id_ = self._command.span(whole.id)
+        cdef int64 last_timestamp = self._last_timestamp
+        cdef Py_ssize_t place, failed, first = self._open.count()
+        cdef Row row
+        if self._find(whole.fingerprint, id_, &row):
+            return False
+        if self._failed_ids or self._recalled:
+            text = self._command.text(whole.id)
+            if text in self._failed_ids or text in self._recalled:
+                return False
+        for failed in range(whole.first, whole.end):
+            if failed >= self._next_prefetch:
+                self._prefetch(failed)
+            if events[failed].fingerprint == whole.fingerprint or self._create(&events[failed], time, id_) != CREATED:
+                for place in range(failed - 1, whole.first - 1, -1):
+                    self._take_back(events[place].fingerprint)
+                self._last_timestamp = last_timestamp
+                return False
+        self._receipts.append(_receipt(PyByteArray_AS_STRING(self._receipt), self._open, first, self._names, &self._of))
+        self._note_transaction(id_, whole.fingerprint, self._command.span(whole.metadata), self._caller_span(), first)
+        return True
+
+    cdef inline Span _caller_span(self) noexcept:
+        return Span(PyBytes_AS_STRING(self._caller), Py_SIZE(self._caller))
 
     # One transfer. The checks are in the order of the results.
 
@@ -299,8 +358,8 @@ cdef class Engine(Tables):
             return event.is_usual and self._version > 1 and not self._is_limited
         return event.is_usual and (self._version >= 4 or not event.flags & MAKER_ONLY)
 
-    cdef inline int _create(self, Event *event, int64 time) except -1:
-        """Enters the transfer, or returns why not, or ASK."""
+    cdef inline int _create(self, Event *event, int64 time, Span transaction_id) except -1:
+        """Enters the transfer or leg, or returns why not, or ASK."""
         cdef Row row, target
         cdef int result
         if not self._is_ours(event):
@@ -316,8 +375,8 @@ cdef class Engine(Tables):
         row.id, row.reference = self._command.span(event.id), self._command.span(event.reference)
         row.debit, row.credit, row.amount, row.timestamp = event.debit, event.credit, event.amount, time
         row.code, row.flags, row.timeout_s = event.code, event.flags, event.timeout_s
-        row.caller = Span(PyBytes_AS_STRING(self._caller), len(self._caller))
-        row.metadata = row.transaction_id = Span(NULL, 0)
+        row.caller, row.transaction_id = self._caller_span(), transaction_id
+        row.metadata = self._command.span(event.metadata)
         if not event.target_id.size:
             result = self._check_transfer(event, &row)
         elif self._find(event.target_fingerprint, self._command.span(event.target_id), &target):
@@ -351,6 +410,8 @@ cdef class Engine(Tables):
         elif found.amount != (found.target_amount if event.amount == NO_AMOUNT else event.amount):
             return False
         if not self._has_currency(event, found.debit):
+            return False
+        if event.metadata.size and not _is_same(self._command.span(event.metadata), found.metadata):
             return False
         if _is_same(reference, found.reference) and event.code == found.code:
             return True

@@ -230,6 +230,37 @@ def row_numbers(int64 first, int64 end):
     return rows
 
 
+cdef inline Py_ssize_t _search(array ascending, int64 wanted) noexcept:
+    """Where the number is; -1 if it is not there."""
+    cdef const int64 *numbers = ascending.data.as_longlongs
+    cdef Py_ssize_t low = 0, half, count = Py_SIZE(ascending), guess
+    if count > 2 * NEAR and numbers[0] <= wanted < numbers[count - 1]:
+        # The numbers are often spread evenly, and each step of the search below waits for memory.
+        guess = <Py_ssize_t>(<double>(wanted - numbers[0]) / (numbers[count - 1] - numbers[0]) * (count - 1))
+        guess = min(max(guess - NEAR, 0), count - 1 - 2 * NEAR)
+        if numbers[guess] <= wanted < numbers[guess + 2 * NEAR]:
+            low, count = guess, 2 * NEAR
+    while count > 1:
+        half = count // 2
+        low += half if numbers[low + half] <= wanted else 0
+        count -= half
+    return low if count and numbers[low] == wanted else -1
+
+
+cdef inline Py_ssize_t _place_of(array ascending, int64 wanted) except -1:
+    """Where the number is. It must be there."""
+    cdef Py_ssize_t place = _search(ascending, wanted)
+    assert place >= 0
+    return place
+
+
+cdef inline Py_ssize_t _place_of_slot(array slots, int64 slot) noexcept:
+    """As pendings.place_of."""
+    cdef Py_ssize_t listed = Py_SIZE(slots) - 1
+    cdef int64 first = slots.data.as_longlongs[listed]
+    return listed + slot - first if slot >= first else _search(slots, slot)
+
+
 cdef struct Deadline:
     int64 at, slot
 
@@ -242,11 +273,10 @@ cdef inline bint _is_earlier(Deadline one, Deadline other) noexcept:
 cdef class Deadlines:
     """As ledger.pendings.Deadlines. _cells: the heap, two cells to a Deadline."""
 
-    cdef array _cells, _statuses
-    cdef int64 _first_slot
+    cdef array _cells, _statuses, _slots
 
-    def __init__(self, array statuses not None, int64 first_slot):
-        self._cells, self._statuses, self._first_slot = clone(_INT64, 0, zero=False), statuses, first_slot
+    def __init__(self, array statuses not None, array slots not None):
+        self._cells, self._statuses, self._slots = clone(_INT64, 0, zero=False), statuses, slots
 
     def __len__(self):
         return Py_SIZE(self._cells) // 2
@@ -255,8 +285,19 @@ cdef class Deadlines:
         return <Deadline *>self._cells.data.as_voidptr
 
     cdef inline uint8_t *status(self, int64 slot) except NULL:
-        assert 0 <= slot - self._first_slot < Py_SIZE(self._statuses)
-        return self._statuses.data.as_uchars + (slot - self._first_slot)
+        """Of a pending transfer that is in memory."""
+        cdef Py_ssize_t place = _place_of_slot(self._slots, slot)
+        assert 0 <= place < Py_SIZE(self._statuses)
+        return self._statuses.data.as_uchars + place
+
+    cdef inline bint is_open(self, int64 slot) except -1:
+        cdef Py_ssize_t place = _place_of_slot(self._slots, slot)
+        assert place < Py_SIZE(self._statuses)
+        return place >= 0 and self._statuses.data.as_uchars[place] == PENDING_OPEN
+
+    cdef inline int64 next_slot(self) noexcept:
+        cdef Py_ssize_t listed = Py_SIZE(self._slots) - 1
+        return self._slots.data.as_longlongs[listed] + Py_SIZE(self._statuses) - listed
 
     cpdef int add(self, int64 at, int64 slot) except -1:
         cdef Py_ssize_t place = Py_SIZE(self._cells) // 2
@@ -286,7 +327,7 @@ cdef class Deadlines:
         """That of an open slot, or NULL."""
         cdef Deadline *heap = self._heap()
         cdef Py_ssize_t place, below, count = Py_SIZE(self._cells) // 2
-        while count and self.status(heap[0].slot)[0] != PENDING_OPEN:
+        while count and not self.is_open(heap[0].slot):
             count -= 1
             place, below = 0, 1
             while below < count:
@@ -308,7 +349,7 @@ cdef class Deadlines:
         cdef Py_ssize_t place
         found = []
         for place in range(len(self)):
-            if heap[place].at <= time and self.status(heap[place].slot)[0] == PENDING_OPEN:
+            if heap[place].at <= time and self.is_open(heap[place].slot):
                 found.append((heap[place].at, heap[place].slot))
         return sorted(found)
 
@@ -318,19 +359,20 @@ cdef class Deadlines:
         cdef Py_ssize_t place
         self._cells = clone(_INT64, 0, zero=False)
         for place in range(Py_SIZE(old) // 2):
-            if self.status(heap[place].slot)[0] == PENDING_OPEN:
+            if self.is_open(heap[place].slot):
                 self.add(heap[place].at, heap[place].slot)
 
 
-def open_among(cells, const uint8_t[::1] statuses not None, int64 first_slot):
+def open_among(cells, const uint8_t[::1] statuses not None, array slots not None):
     """As Pendings.open_among."""
     cdef const uint16_t[::1] flags = cells.flags
     cdef const int64[::1] links = cells.links
     cdef bytearray found = bytearray(len(flags))
-    cdef Py_ssize_t place
+    cdef Py_ssize_t place, at
     assert len(flags) == len(links)
     for place in range(len(flags)):
         if flags[place] & PENDING:
-            assert 0 <= links[place] - first_slot < len(statuses)
-            found[place] = statuses[links[place] - first_slot] == PENDING_OPEN
+            at = _place_of_slot(slots, links[place])
+            assert 0 <= at < len(statuses)
+            found[place] = statuses[at] == PENDING_OPEN
     return found

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftpay.ledger import (
+    ID_LENGTH_MAX,
     Account,
     AccountFlag,
     AccountRecord,
@@ -72,7 +73,7 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
     return [
         replace(leg, flags=leg.flags | TransferFlag.LINKED) if event.conditions else leg
         for event in batch.events
-        for leg in completed(event.id, event.legs, None)
+        for leg in completed(event.id[: ID_LENGTH_MAX + 1], event.legs, None)
     ]
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from raftpay.errors import ProtocolError, TooLargeError
-from raftpay.ledger.logged import HAS_METADATA, encode_events, scan_transfers
+from raftpay.ledger.logged import HAS_METADATA, encode_events, scan_transactions, scan_transfers
 from raftpay.ledger.metadata import is_metadata
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,
@@ -138,10 +138,9 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
 def check_create_transactions(events: Buffer) -> CheckedRequest:
     """Check a batch of transactions, a msgpack array. Raises ProtocolError naming the event and the field."""
     try:
-        transactions = _transactions_decoder.decode(events)
+        weight = scan_transactions(events) or sum(event.weight for event in _transactions_decoder.decode(events))
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Transaction)) from error
-    weight = sum(transaction.weight for transaction in transactions)
     if weight > BATCH_EVENTS_MAX:
         raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
     return _checked(b"\x92\x06" + events, weight, "transactions")

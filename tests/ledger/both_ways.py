@@ -34,9 +34,11 @@ from raftpay.ledger import (
     AccountQuery,
     Command,
     CreateAccounts,
+    CreateTransactions,
     CreateTransferResult,
     CreateTransfers,
     Ledger,
+    Transaction,
     Transfer,
     TransferFlag,
 )
@@ -52,6 +54,7 @@ from tests.ledger.random_commands import (
     IMPORTED,
     LINKED,
     MAKER_ONLY,
+    METADATA,
     PENDING,
     POST,
     REVERSAL,
@@ -69,6 +72,8 @@ CAPPED = int(AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 REFERENCES = ("", "", "rent", "Müller 7", "家賃", "r" * 140, "é" * 140)
 
 HASHER = Hasher(7)
+ESCAPED = {"order": '"8\\\x7f', "é": "", "ord": "家", "order2": "x"}
+
 Sent = TypeVar("Sent")
 
 
@@ -117,8 +122,28 @@ class Run:
             events, size = list[Transfer](), self.dice.randrange(1, self.batch)
             while len(events) < size:
                 events += self.chain()
-            requests.append(CreateTransfers(events, self.dice.choice(("ann", "ann", "bob"))))
+            by = self.dice.choice(("ann", "ann", "bob"))
+            is_whole = not self.dice.randrange(4)
+            requests.append(CreateTransactions(self.wholes(events), by) if is_whole else CreateTransfers(events, by))
         return Command(self.ledger.time + self.dice.randrange(1, 10**10), list(requests))
+
+    def wholes(self, events: list[Transfer]) -> list[Transaction]:
+        """Transactions of these transfers, and now and then one that was sent before."""
+        dice, first, made = self.dice, 0, list[Transaction]()
+        while first < len(events):
+            size = dice.choice((1, 1, 2, 3)) if dice.randrange(100) else dice.choice((20, 256))
+            legs = [replace(leg, flags=leg.flags & ~LINKED) for leg in events[first : first + size]]
+            if size > 3:
+                legs = [Transfer("", self.accounts[0], self.accounts[2], 2 ** (number % 40)) for number in range(size)]
+            legs = [leg if leg.flags or dice.randrange(2) else replace(leg, id="") for leg in legs]
+            self.ids += 1
+            made.append(Transaction(f"whole-{self.ids}", legs, metadata=dice.choice((None, *METADATA[:2], ESCAPED))))
+            if dice.random() < 0.02:
+                made[-1] = (
+                    self.maker.changed_whole(dice, self.earlier(made)) if dice.randrange(2) else self.earlier(made)
+                )
+            first += size
+        return made
 
     def imports(self) -> CreateTransfers:
         events = enumerate((self.transfer() for _ in range(4)), start=self.ledger.time + 1)
@@ -150,6 +175,8 @@ class Run:
         id_ = f"{self.ids:08x}-0000-4000-8000-{self.ids:012x}"
         reference = REFERENCES[number % 7] if number % 11 < 2 else ""
         event = self.of_any_kind(Transfer(id_, debit, credit, number % 997, code=number % 13 // 6, reference=reference))
+        if number % 17 < 3:
+            event = replace(event, metadata=(*METADATA[:2], ESCAPED)[number % 17])
         if self.dice.random() < 0.02:
             event = self.odd(event)
         (self.holds if event.flags & PENDING else self.payments).append(event)
@@ -205,6 +232,9 @@ class Run:
                 created = [event for event, result in zip(request.events, answer.results, strict=False) if not result]
                 self.maker.created = [*self.maker.created, *created][-50:]
                 self.count(answer.results, created)
+            elif isinstance(request, CreateTransactions):
+                made = [event for event, result in zip(request.events, answer.results, strict=False) if not result]
+                self.counts.update(sent=sum(len(event.legs) for event in made), transactions=len(made))
         shown = (answers, ledger.next_expiry, ledger.pending_count, ledger.transfer_count, ledger.trial_balance())
         return f"{len(answers)} {sha256(repr(shown).encode()).hexdigest()} {ledger.state_digest()}"
 

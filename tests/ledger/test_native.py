@@ -33,7 +33,16 @@ from tests.ledger.table_contents import contents
 
 # Quick ones, whose rows leave memory, and pass 2^31 and 2^32.
 SEEDS = [2, 24, 25, 30]
-COMMON = ("PENDING", "POST_PENDING", "VOID_PENDING", "REVERSAL", "LINKED", "LINKED_EVENT_FAILED", "EXISTS")
+COMMON = (
+    "PENDING",
+    "POST_PENDING",
+    "VOID_PENDING",
+    "REVERSAL",
+    "LINKED",
+    "LINKED_EVENT_FAILED",
+    "EXISTS",
+    "transactions",
+)
 
 
 def logged(command: Command) -> bytes:
@@ -108,7 +117,7 @@ def test_a_request_that_is_scanned_can_be_decoded_and_has_those_flags() -> None:
 
 def test_the_heaps_of_deadlines_agree() -> None:
     dice, statuses = Random(1), array("B")
-    heaps = (native.applying.Deadlines(statuses, 0), Deadlines(statuses, 0))
+    heaps = (native.applying.Deadlines(statuses, array("q", [0])), Deadlines(statuses, array("q", [0])))
     for _ in range(500):
         added = [(dice.randrange(50), len(statuses) + place) for place in range(dice.randrange(8))]
         kept = added[: dice.randrange(8)]

@@ -1,0 +1,259 @@
+# Reading transfers from msgpack, without an object for each. Part of applying.pyx.
+
+cdef struct Text:
+    uint32_t start, size  # in the payload
+
+
+cdef struct Event:
+    # A Transfer of ledger/types.py. Unless it is_clean, only `whole` and the flags mean anything.
+    Text id, debit_account, credit_account, reference, currency, target_id
+    Text metadata  # a msgpack map of texts, until TransferCommand puts the stored text here; empty for no pairs
+    int64 amount, timeout_s  # amount: NO_AMOUNT for None
+    uint16_t code, flags
+    # is_clean: every field is within its limits, so the full decoder accepts it, too.
+    # is_usual: moreover, it passes all checks of form and is no import.
+    uint8_t is_clean, is_usual
+    Text whole
+    uint64 fingerprint, debit_fingerprint, credit_fingerprint, target_fingerprint
+    int32_t debit, credit  # account rows, UNKNOWN or UNNAMED
+    int32_t likely_debit, likely_credit  # the same, or those of its target; only for loading memory ahead
+
+
+cdef struct Log:
+    const uint8_t *payload
+    uint32_t at, end
+    bint is_odd  # Something was found that only the full decoder understands.
+
+
+cdef inline Span _span(const uint8_t *payload, Text text) noexcept:
+    return Span(<const char *>payload + text.start, text.size)
+
+
+cdef inline void _expect(Log *log, bint is_understood) noexcept:
+    if not is_understood:
+        log.is_odd = True
+
+
+cdef inline uint64 _read_big_endian(Log *log, uint32_t size) noexcept:
+    cdef uint64 number = 0
+    if log.end - log.at < size:
+        log.is_odd = True
+        return 0
+    for _ in range(size):
+        number = number << 8 | log.payload[log.at]
+        log.at += 1
+    return number
+
+
+cdef inline int64 _read_number(Log *log) noexcept:
+    """Numbers from 2^63 on come out negative, with the same bits."""
+    cdef uint64 head = _read_big_endian(log, 1), sign
+    if head < 0x80 or head >= 0xE0:
+        return <int8_t>head
+    if 0xCC <= head <= 0xCF:
+        return <int64>_read_big_endian(log, 1 << (head - 0xCC))
+    if 0xD0 <= head <= 0xD3:
+        sign = 1ULL << ((8 << (head - 0xD0)) - 1)
+        return <int64>((_read_big_endian(log, 1 << (head - 0xD0)) ^ sign) - sign)
+    log.is_odd = True
+    return 0
+
+
+cdef inline uint32_t _read_array(Log *log) noexcept:
+    """The number of its elements."""
+    cdef uint64 head = _read_big_endian(log, 1)
+    if head & 0xF0 == 0x90:
+        return head & 0x0F
+    if head == 0xDC or head == 0xDD:
+        return <uint32_t>_read_big_endian(log, 2 if head == 0xDC else 4)
+    log.is_odd = True
+    return 0
+
+
+cdef inline Text _read_text(Log *log) noexcept:
+    cdef uint64 size = _read_big_endian(log, 1)
+    if size & 0xE0 == 0xA0:
+        size &= 0x1F
+    elif 0xD9 <= size <= 0xDB:
+        size = _read_big_endian(log, 1 << (size - 0xD9))
+    else:
+        log.is_odd = True
+    if log.is_odd or log.end - log.at < size:
+        log.is_odd = True
+        return Text(0, 0)
+    log.at += <uint32_t>size
+    return Text(log.at - <uint32_t>size, <uint32_t>size)
+
+
+cdef inline bint _is_printable(const char *text, Py_ssize_t size) noexcept:
+    """Whether each byte is one of 0x21-0x7e."""
+    cdef uint64 word, wrong = 0, ones = 0x0101010101010101ULL
+    cdef Py_ssize_t place
+    if size < 8:
+        for place in range(size):
+            wrong |= not 0x21 <= text[place] <= 0x7E
+        return not wrong
+    # Eight at a time. The highest bit of a byte is set if it is above 0x7f, or is 0x7f, or below 0x21.
+    for place in range(0, size, 8):
+        memcpy(&word, text + min(place, size - 8), 8)
+        wrong |= word | (word + ones) | (word - 0x21 * ones)
+    return not wrong & 0x80 * ones
+
+
+cdef inline bint _is_id_or_empty(Log *log, Text text) noexcept:
+    """As forms.is_id."""
+    return text.size <= ID_LENGTH_MAX and _is_printable(<const char *>log.payload + text.start, text.size)
+
+
+cdef bint _is_text(Span text, Py_ssize_t length_max) except -1:
+    """Whether it is UTF-8 of at most so many characters."""
+    if _is_ascii(text):
+        return text.size <= length_max
+    try:
+        return len(text.at[: text.size].decode()) <= length_max
+    except UnicodeDecodeError:
+        return False
+
+
+cdef inline uint32_t _read_map(Log *log) noexcept:
+    """The number of its pairs; 0 for None."""
+    cdef uint64 head = _read_big_endian(log, 1)
+    if head & 0xF0 == 0x80:
+        return head & 0x0F
+    if head == 0xDE or head == 0xDF:
+        return <uint32_t>_read_big_endian(log, 2 if head == 0xDE else 4)
+    _expect(log, head == 0xC0)
+    return 0
+
+
+cdef inline Text _read_metadata(Log *log) noexcept:
+    cdef uint32_t start = log.at, pairs = _read_map(log)
+    for _ in range(pairs):
+        _read_text(log)
+        _read_text(log)
+        if log.is_odd:
+            return Text(0, 0)
+    return Text(start, log.at - start if pairs else 0)
+
+
+cdef bint _is_metadata(const uint8_t *payload, Text metadata) except -1:
+    """Whether the number of pairs, keys and values are within their limits. It has been read before."""
+    cdef Log log = Log(payload, metadata.start, metadata.start + metadata.size, False)
+    cdef uint32_t pairs = _read_map(&log)
+    cdef Span key
+    for _ in range(pairs):
+        key = _span(payload, _read_text(&log))
+        if not key.size or not _is_text(key, METADATA_KEY_LENGTH_MAX):
+            return False
+        if not _is_text(_span(payload, _read_text(&log)), METADATA_VALUE_LENGTH_MAX):
+            return False
+    return pairs <= METADATA_PAIRS_MAX
+
+
+cdef inline int _read_event(Log *log, Event *event) except -1:
+    """The fields are those of ledger/types.py, in their order; the last ones may be missing."""
+    event.whole.start = log.at
+    cdef uint32_t fields = _read_array(log)
+    _expect(log, 4 <= fields <= 12)
+    event.id = _read_text(log)
+    event.debit_account = _read_text(log)
+    event.credit_account = _read_text(log)
+    cdef bint is_none = log.at < log.end and log.payload[log.at] == 0xC0
+    log.at += is_none
+    event.amount = NO_AMOUNT if is_none else _read_number(log)
+    cdef int64 code = _read_number(log) if fields > 4 else 0
+    cdef int64 flags = _read_number(log) if fields > 5 else 0
+    event.reference = _read_text(log) if fields > 6 else Text(0, 0)
+    event.currency = _read_text(log) if fields > 7 else Text(0, 0)
+    event.target_id = _read_text(log) if fields > 8 else Text(0, 0)
+    event.timeout_s = _read_number(log) if fields > 9 else 0
+    cdef int64 timestamp = _read_number(log) if fields > 10 else 0
+    event.metadata = _read_metadata(log) if fields > 11 else Text(0, 0)
+    event.code, event.flags, event.whole.size = <uint16_t>code, <uint16_t>flags, log.at - event.whole.start
+    event.is_clean = (
+        (is_none or event.amount >= 0)
+        and code == event.code
+        and flags == event.flags
+        and event.timeout_s >= 0
+        and timestamp >= 0
+        and _is_id_or_empty(log, event.id)
+        and _is_id_or_empty(log, event.debit_account)
+        and _is_id_or_empty(log, event.credit_account)
+        and _is_id_or_empty(log, event.currency)
+        and _is_id_or_empty(log, event.target_id)
+        and (not event.reference.size or _is_text(_span(log.payload, event.reference), REFERENCE_LENGTH_MAX))
+        and (not event.metadata.size or _is_metadata(log.payload, event.metadata))
+    )
+    event.is_usual = event.is_clean and not timestamp
+    return 0
+
+
+cdef inline bint _has_valid_form(Event *event) noexcept:
+    """As create_transfers.check_form, for a clean event. It compares fingerprints, so it may refuse a valid one."""
+    cdef int flags = event.flags & ~LINKED
+    if not event.id.size or (event.debit_account.size and event.debit_fingerprint == event.credit_fingerprint):
+        return False
+    if flags == POST or flags == VOID or flags == REVERSAL:
+        if flags == REVERSAL and (event.debit_account.size or event.credit_account.size):
+            return False
+        return event.target_id.size != 0 and event.target_fingerprint != event.fingerprint and not event.timeout_s
+    if not event.debit_account.size or not event.credit_account.size or event.target_id.size:
+        return False
+    if event.amount == NO_AMOUNT or flags & ~(PENDING | BALANCING | CLOSING | MAKER_ONLY):
+        return False
+    return flags & PENDING != 0 or not (event.timeout_s or flags & (CLOSING | MAKER_ONLY))
+
+
+cdef inline uint64 _fingerprint(Span text) noexcept:
+    return hash_of(text.at, text.size) if text.size else 0
+
+
+def scan_transfers(events):
+    """As logged.scan_transfers."""
+    cdef Py_buffer view
+    PyObject_GetBuffer(events, &view, PyBUF_SIMPLE)
+    try:
+        return _scan(Log(<const uint8_t *>view.buf, 0, <uint32_t>view.len, view.len > PAYLOAD_BYTES_MAX))
+    finally:
+        PyBuffer_Release(&view)
+
+
+cdef tuple _scan(Log log):
+    cdef Event event
+    cdef uint32_t count = _read_array(&log)
+    cdef int flags = 0, last_flags = 0
+    for _ in range(count):
+        _read_event(&log, &event)
+        if log.is_odd or not event.is_clean:
+            return 0, 0, 0
+        flags, last_flags = flags | event.flags | (HAS_METADATA if event.metadata.size else 0), event.flags
+    return count if log.at == log.end else 0, flags, last_flags
+
+
+def without_no_metadata(bytes transfers not None):
+    """For logged.encode_events. transfers: as msgspec encodes them. None if a field has the wrong type."""
+    cdef Log log = Log(transfers, 0, <uint32_t>len(transfers), len(transfers) > PAYLOAD_BYTES_MAX)
+    cdef bytearray made = bytearray(len(transfers))
+    cdef char *to = PyByteArray_AS_STRING(made)
+    cdef uint32_t count = _read_array(&log), size = log.at, start, end
+    cdef int field
+    memcpy(to, log.payload, size)
+    for _ in range(count):
+        start = log.at
+        _expect(&log, _read_big_endian(&log, 1) == 0x9C)
+        for field in range(11):
+            if field < 3 or 6 <= field <= 8:
+                _read_text(&log)
+            elif log.at < log.end and log.payload[log.at] == 0xC0:
+                log.at += 1
+            else:
+                _read_number(&log)
+        end = log.at
+        if _read_metadata(&log).size:
+            end = log.at
+        if log.is_odd:
+            return None
+        memcpy(to + size, log.payload + start, end - start)
+        to[size] = <char>(0x9C if end == log.at else 0x9B)
+        size += end - start
+    return None if log.is_odd else to[:size]

@@ -1,0 +1,64 @@
+# Metadata, from msgpack to the text of ledger/metadata.py. Part of applying.pyx.
+
+cdef struct Pair:
+    Span key, value
+
+
+cdef inline int _compare(Span one, Span other) noexcept:
+    """UTF-8 sorts like the characters that it encodes."""
+    return memcmp(one.at, other.at, min(one.size, other.size)) or (one.size > other.size) - (one.size < other.size)
+
+
+cdef int _add_pairs(Pair *pairs, int count, const uint8_t *payload, Text metadata) noexcept:
+    """Merges metadata that is within its limits into sorted pairs; a later value wins. Returns their new number."""
+    cdef Log log = Log(payload, metadata.start, metadata.start + metadata.size, False)
+    cdef Pair pair
+    cdef int place
+    for _ in range(_read_map(&log) if metadata.size else 0):
+        pair.key = _span(payload, _read_text(&log))
+        pair.value = _span(payload, _read_text(&log))
+        place = count
+        while place and _compare(pairs[place - 1].key, pair.key) >= 0:
+            place -= 1
+        if place == count or not _is_same(pairs[place].key, pair.key):
+            memmove(pairs + place + 1, pairs + place, (count - place) * sizeof(Pair))
+            count += 1
+        pairs[place] = pair
+    return count
+
+
+cdef inline char *_put_quoted(char *to, Span text, char following) noexcept:
+    """Writes a string of JSON. Returns the place after it, or NULL for a control character."""
+    cdef Py_ssize_t place
+    cdef char byte
+    to[0] = c'"'
+    to += 1
+    for place in range(text.size):
+        byte = text.at[place]
+        if <uint8_t>byte < 0x20:
+            return NULL
+        if byte == c'"' or byte == c'\\':
+            to[0] = c'\\'
+            to += 1
+        to[0] = byte
+        to += 1
+    to[0], to[1] = c'"', following
+    return to + 2
+
+
+cdef Py_ssize_t _put_metadata(char *start, const uint8_t *payload, Text shared, Text own) noexcept:
+    """Writes the text of both together, which needs at most three times their bytes. Each is within its limits.
+
+    Returns its size, or 0 to leave it to Python.
+    """
+    cdef Pair pairs[2 * METADATA_PAIRS_MAX]
+    cdef int place, count = _add_pairs(pairs, _add_pairs(pairs, 0, payload, shared), payload, own)
+    cdef char *to = start + 1
+    start[0] = c'{'
+    for place in range(count):
+        to = _put_quoted(to, pairs[place].key, c':')
+        if to != NULL:
+            to = _put_quoted(to, pairs[place].value, c',' if place + 1 < count else c'}')
+        if to == NULL:
+            return 0
+    return to - start if count <= METADATA_PAIRS_MAX and to - start <= METADATA_BYTES_MAX else 0

@@ -1,0 +1,58 @@
+# The Receipt of ledger/receipts.py for a transaction that took effect, as msgspec encodes it. Part of applying.pyx.
+
+cdef enum:
+    # For each leg: its own part, and the balances of two accounts.
+    RECEIPT_LEG_BYTES_MAX = 1 + 3 * (2 + ID_LENGTH_MAX) + 9 + 2 * (1 + 2 + ID_LENGTH_MAX + 4 * 9)
+    RECEIPT_BYTES_MAX = 32 + LEGS_MAX * RECEIPT_LEG_BYTES_MAX
+
+
+cdef inline char *_put_number(char *to, uint64 number) noexcept:
+    cdef int power = 0 if number >> 8 == 0 else 1 if number >> 16 == 0 else 2 if number >> 32 == 0 else 3, place
+    if number < 0x80:
+        to[0] = <char>number
+        return to + 1
+    to[0] = <char>(0xCC + power)
+    for place in range(1 << power, 0, -1):
+        to[place] = <char>number
+        number >>= 8
+    return to + 1 + (1 << power)
+
+
+cdef inline char *_put_id(char *to, Span id_) except NULL:
+    assert 0 < id_.size <= ID_LENGTH_MAX
+    to = _put_head(to, id_.size, 0xA0 if id_.size < 32 else 0xD9)
+    memcpy(to, id_.at, id_.size)
+    return to + id_.size
+
+
+cdef inline char *_put_array(char *to, Py_ssize_t size) except NULL:
+    return _put_head(to, size, 0x90 if size < 16 else 0xDC)
+
+
+cdef bytes _receipt(char *start, View block, Py_ssize_t first, list names, Balances *of):
+    """start: has room for it. The legs are the rows of the block from this place on. names: of all accounts."""
+    cdef int32_t touched[2 * LEGS_MAX]
+    cdef int32_t account
+    cdef Py_ssize_t place, side, known, count = 0
+    assert 0 < block.count() - first <= LEGS_MAX
+    cdef char *to = _put_number(_put_array(start, 6), block.timestamps.data.as_longlongs[first])
+    to = _put_array(to, block.count() - first)
+    for place in range(first, block.count()):
+        to = _put_id(_put_array(to, 4), block.ids.span(place))
+        for side in range(2):
+            account = block.credits.data.as_ints[place] if side else block.debits.data.as_ints[place]
+            to = _put_id(to, _span_of(<str>names[account]))
+            touched[count], known = account, 0
+            while touched[known] != account:
+                known += 1
+            count += known == count
+        to = _put_number(to, block.amounts.data.as_longlongs[place])
+    to = _put_array(to, count)
+    for place in range(count):
+        account = touched[place]
+        to = _put_id(_put_array(to, 5), _span_of(<str>names[account]))
+        to = _put_number(_put_number(to, of.debits_pending[account]), of.debits_posted[account])
+        to = _put_number(_put_number(to, of.credits_pending[account]), of.credits_posted[account])
+    # No reason, leg or condition.
+    to[0], to[1], to[2] = 0, <char>0xC0, <char>0xC0
+    return start[: to + 3 - start]
