@@ -34,6 +34,8 @@ _CALM_MIN_S: Final = 10.0
 _PREFERRED_EVERY_S: Final = 600.0
 # Entries that a follower may lack and be well: under load some are always in flight.
 _LACKING_MAX: Final = 16
+# A handover takes so many at most: the last entries, another measurement, the request and the news of its success.
+_ROUND_TRIPS: Final = 3
 
 Until = Callable[[Callable[[], bool]], Awaitable[None]]
 
@@ -198,15 +200,15 @@ class Handover:
         able.sort(key=lambda other: (other in self._unfit, other not in engine.options.preferred_leaders))
         sickness = survey.sickness(name)
         if able:
-            doubted_s = round_trip_s if sickness == SLOW_LINKS and not is_quiet else 0.0
-            self._moving = asyncio.create_task(self._step_aside(able, sickness, doubted_s))
+            slow_s = round_trip_s if sickness == SLOW_LINKS else 0.0
+            self._moving = asyncio.create_task(self._step_aside(able, sickness, slow_s, is_quiet=is_quiet))
 
-    async def _step_aside(self, successors: Sequence[str], sickness: str, doubted_s: float) -> None:
-        """doubted_s: the round trip, if this node's own traffic may be the reason for it; else 0."""
-        engine = self._engine
+    async def _step_aside(self, successors: Sequence[str], sickness: str, slow_s: float, *, is_quiet: bool) -> None:
+        """slow_s: the round trip if that is what is wrong, else 0. is_quiet: this node's traffic is not the reason."""
+        is_doubted = slow_s > 0 and not is_quiet
 
         async def may_go() -> bool:
-            if doubted_s and await self._quiet_round_trip_s() < doubted_s / 2:
+            if is_doubted and await self._quiet_round_trip_s() < slow_s / 2:
                 return False
             logger.warning("this leader steps aside: %s", sickness)
             self._fitness.stepped_aside(now())
@@ -216,8 +218,9 @@ class Handover:
         with contextlib.suppress(LeadershipLostError):  # this node has stopped
             # Writes pause during each attempt: one that fails must not be repeated every second.
             self._fitness.begin_attempt()
-            is_done = await self.to_one_of(successors, 2 * engine.pace.election_timeout_max_s, may_go)
-            if doubted_s and not is_done:
+            # The election times have yet to follow a link that has just become slow.
+            timeout_s = 2 * self._engine.pace.election_timeout_max_s + _ROUND_TRIPS * slow_s
+            if not await self.to_one_of(successors, timeout_s, may_go) and is_doubted:
                 self._fitness.was_busy(now())
 
     async def _quiet_round_trip_s(self) -> float:
