@@ -8,6 +8,8 @@ from msgspec import structs
 from rich.table import Table
 from rich.text import Text
 
+from raftpay.client import Outcome
+from raftpay.ledger import OperatorResult
 from raftpay.ledger.records import AccountRecord, AccountsQuery
 from raftpay.ledger.types import Account, AccountFlag, OperatorAction
 from raftpay.payments import money
@@ -24,6 +26,7 @@ from raftpay_cli.ledger import (
     result_value,
     tell_refusal,
 )
+from raftpay_cli.metadata import TO_SEARCH, metadata_option, words_of
 from raftpay_cli.output import emit, facts, moment, say, table, word
 from raftpay_cli.pay import load
 from raftpay_cli.settings import Settings
@@ -33,7 +36,7 @@ LIST_LIMIT: Final = 100
 
 @click.group(cls=Group)
 def account() -> None:
-    """Open accounts, look at them, freeze them, change their overdraft limit."""
+    """Open accounts, look at them, freeze them, change their overdraft limit or metadata."""
 
 
 account.add_command(load)
@@ -44,6 +47,7 @@ account.add_command(load)
 @click.argument("currency", callback=typed_currency)
 @click.option("--code", type=click.IntRange(0, 65535), default=0, help="Your own category, 0 to 65535.")
 @click.option("--reference", default="", help="Free text, up to 140 characters.")
+@metadata_option()
 @click.option("--no-overdraft", is_flag=True, help="Debits must not exceed credits: the account cannot go below zero.")
 @click.option("--overdraft-limit", metavar="AMOUNT", help="Like --no-overdraft, but down to this far below zero.")
 @click.option("--no-surplus", is_flag=True, help="Credits must not exceed debits: the account cannot go above zero.")
@@ -58,6 +62,7 @@ def create(
     currency: str,
     code: int,
     reference: str,
+    metadata: dict[str, str],
     no_overdraft: bool,
     overdraft_limit: str | None,
     no_surplus: bool,
@@ -80,7 +85,15 @@ def create(
     if no_surplus:
         flags |= AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
     limit = 0 if overdraft_limit is None else _limit(overdraft_limit, currency, is_minor=minor)
-    event = Account(account_id, currency, code=code, flags=int(flags), reference=reference, overdraft_limit=limit)
+    event = Account(
+        account_id,
+        currency,
+        code=code,
+        flags=int(flags),
+        reference=reference,
+        overdraft_limit=limit,
+        metadata=metadata or None,
+    )
     with open_client(settings, follows_switch=True) as client:
         outcome = client.create_accounts([event])[0]
         if outcome.is_ok:
@@ -110,11 +123,22 @@ def show_account(settings: Settings, account_id: str) -> int:
 @click.option("--prefix", default="", metavar="TEXT", help="Only ids that start with this.")
 @click.option("--currency", callback=typed_currency, help="Only accounts in this currency.")
 @click.option("--status", type=click.Choice(["open", "frozen", "closed"]), help="Only accounts with this status.")
+@click.option("--reference", metavar="TEXT", help="Only accounts with exactly this reference.")
+@metadata_option(TO_SEARCH)
 @click.option("--limit", type=click.IntRange(1), default=LIST_LIMIT, show_default=True, help="Show at most this many.")
 @pass_settings
-def list_accounts(settings: Settings, prefix: str, currency: str | None, status: str | None, limit: int) -> int:
+def list_accounts(
+    settings: Settings,
+    prefix: str,
+    currency: str | None,
+    status: str | None,
+    reference: str | None,
+    metadata: dict[str, str],
+    limit: int,
+) -> int:
     """List accounts in order of creation."""
     query = AccountsQuery(prefix=prefix, currency=currency, status=status)  # type: ignore[arg-type]  # a Choice of these
+    query = structs.replace(query, reference=reference, metadata=metadata or None)
     with open_client(settings, follows_switch=True) as client:
         records, has_more = collect(
             lambda wanted, cursor: client.list_accounts(structs.replace(query, limit=wanted, cursor=cursor)), limit
@@ -158,6 +182,22 @@ def limit(settings: Settings, account_id: str, amount: str, minor: bool) -> int:
     return _operate(settings, OperatorAction.SET_OVERDRAFT_LIMIT, account_id, overdraft_limit=limit_minor, done=done)
 
 
+@account.command()
+@click.argument("account_id", metavar="ID")
+@metadata_option("Set this pair. Repeatable.")
+@click.option("--remove", "removed", multiple=True, metavar="KEY", help="Remove this key. Repeatable.")
+@pass_settings
+def update(settings: Settings, account_id: str, metadata: dict[str, str], removed: tuple[str, ...]) -> int:
+    """Change the metadata of the account ID. Other keys stay as they are."""
+    if not metadata and not removed:
+        raise click.UsageError("expected --metadata KEY=VALUE or --remove KEY")
+    if both := metadata.keys() & set(removed):
+        raise click.UsageError(f"set {min(both)}, or remove it?")
+    with open_client(settings, follows_switch=True) as client:
+        outcome = client.update_account(account_id, {**metadata, **dict.fromkeys(removed)})
+        return _tell(settings, outcome, account_id, action="update", done="updated")
+
+
 def _limit(text: str, currency: str, *, is_minor: bool) -> int:
     amount, named = split_currency(text)
     if named not in ("", currency):
@@ -171,9 +211,13 @@ def _operate(
 ) -> int:
     with open_client(settings, follows_switch=True) as client:
         outcome = client.operate(action, account_id, overdraft_limit=overdraft_limit)
-        if outcome.is_ok:
-            settings.settle(f"{account_id} is {done}.")
-    value = {**result_value(account_id, outcome.result, outcome.timestamp), "action": action.name.lower()}
+        return _tell(settings, outcome, account_id, action=action.name.lower(), done=done)
+
+
+def _tell(settings: Settings, outcome: Outcome[OperatorResult], account_id: str, *, action: str, done: str) -> int:
+    if outcome.is_ok:
+        settings.settle(f"{account_id} is {done}.")
+    value = {**result_value(account_id, outcome.result, outcome.timestamp), "action": action}
     if outcome.is_ok or settings.is_json:
         emit(value, is_json=settings.is_json, table=lambda: [f"{account_id} is {done}"])
     return ExitCode.OK if outcome.is_ok else tell_refusal(account_id, outcome.result)
@@ -199,7 +243,9 @@ def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
         yield "code", str(record.code)
     if record.reference:
         yield "reference", record.reference
-    yield "created", moment(record.created_at)
+    if record.metadata:
+        yield "metadata", words_of(record.metadata)
+    yield "created", moment(record.created_at) + (f" by {record.by}" if record.by else "")
 
 
 def _table(records: list[AccountRecord]) -> Table:

@@ -5,6 +5,7 @@ import msgspec
 from rich.table import Table
 
 from raftpay.ledger import ACTS, AccountQuery, Page, TransferRecord
+from raftpay.ledger.changes import RecordedAct
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import collect, open_client
@@ -28,7 +29,8 @@ class Entry(msgspec.Struct, frozen=True):
 def audit(settings: Settings, begin: str | None, end: str | None, limit: int) -> int:
     """Show who froze accounts, set limits, granted or revoked access, or changed the members; newest first.
 
-    A member change is recorded before it is made, so one that then failed is listed too.
+    A member change is recorded before it is made, so one that then failed is listed too. Without TLS callers
+    have no names, and are not listed here. `raftpay tail` shows every change, with who made it.
     """
     asked = period(begin, end)
     query = AccountQuery(ACTS, newest_first=True)
@@ -50,9 +52,7 @@ def audit(settings: Settings, begin: str | None, end: str | None, limit: int) ->
 
 
 def _entry(record: TransferRecord) -> Entry:
-    """The ledger has the time of an act in its id, "act TIME", and in its reference who did what."""
-    by, _, act = record.reference.partition(" ")
-    return Entry(int(record.id.partition(" ")[2]), by, act)
+    return Entry(*RecordedAct.of(record.id, record.reference))
 
 
 def _table(entries: list[Entry]) -> Table:

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 import click
 import msgspec
 
-from raftpay.client import Client
+from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
     AccountRecord,
@@ -103,6 +103,27 @@ def result_value(event_id: str, result: Result, timestamp: int) -> dict[str, Any
         "sentence": result.sentence,
         "timestamp": timestamp,
     }
+
+
+def outcome_value(event_id: str, outcome: Outcome[Result]) -> dict[str, Any]:  # Any: what json carries
+    """The same, with the reason of an earlier refusal, and the part of a transaction that it is about."""
+    reason = None if outcome.reason is None else outcome.reason.wire_name
+    value = {**result_value(event_id, outcome.result, outcome.timestamp), "reason": reason}
+    if isinstance(outcome, TransactionOutcome):
+        value |= {"leg": outcome.leg, "condition": outcome.condition}
+    return value
+
+
+def tell_outcome(event_id: str, outcome: Outcome[Result]) -> int:
+    """Like `tell_refusal`, with the same additions."""
+    if isinstance(outcome, TransactionOutcome):
+        parts = {"leg": outcome.leg, "condition": outcome.condition}
+        event_id += "".join(f", {name} {index} (from 0)" for name, index in parts.items() if index is not None)
+    code = tell_refusal(event_id, outcome.result)
+    if outcome.reason is not None:
+        cause = outcome.reason.sentence.partition(":")[0]
+        say(f"The first attempt was refused with {outcome.reason.wire_name}. {cause}.")
+    return code
 
 
 def tell_refusal(event_id: str, result: Result) -> int:

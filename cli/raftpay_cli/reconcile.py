@@ -69,8 +69,8 @@ _NAMED: Final = 3
     "mistakes",
     multiple=True,
     metavar="ID",
-    help="A transfer that the restore was meant to undo, or an account with all its transfers. Repeatable; "
-    "'PREFIX*' names many.",
+    help="A transfer or transaction that the restore was meant to undo, or an account with all its transfers. "
+    "Repeatable; 'PREFIX*' names many.",
 )
 @click.option(
     "--unaffected",
@@ -255,13 +255,15 @@ def _advice(found: Summary, files: LostFiles | None, options: Sequence[str]) -> 
         for words, written in ((["account", "load"], files.accounts), (["pay"], files.payments))
         if written.count
     ]
+    if files.rest.count:
+        commands.append(shlex.join(["raftpay", "transaction", "load", str(files.rest.path), *options]))
     if files.of_accounts:
         yield (
             f"First decide on the accounts in {files.decisions.path} ({files.of_accounts:,} lines at the top): "
             "payments may depend on them."
         )
     if commands:
-        yield "Bring these back as soon as the ledger is open, before anybody else pays:"
+        yield "Bring these back as soon as the ledger is open, before anybody else pays, in this order:"
         yield from (f"  {command}" for command in commands)
         yield (
             "If a payment is refused, its sender may know and pay in another way. Ask before you use --retry-refused."

@@ -29,9 +29,11 @@ SECTIONS: Final = {
     "Payments": {
         "account": "Create, show, freeze and limit accounts.",
         "transfer": "Move money; hold, post, void, reverse or show a transfer.",
+        "transaction": "Make several transfers under one id, all or none.",
         "pay": "Pay each line of a CSV file exactly once; safe to rerun.",
         "history": "Show an account's transfers and the balance after each.",
         "statement": "Print an account statement for a period.",
+        "search": "Find transfers by reference or metadata.",
         "tail": "Print the ledger's events as they happen.",
         "sql": "Query the whole history in SQL (read-only).",
     },

@@ -1,7 +1,5 @@
 """`raftpay transfer …`: move money, post, void or reverse a transfer, and look at one."""
 
-import contextlib
-import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -10,18 +8,18 @@ import click
 from rich.text import Text
 
 from raftpay.client import Client, new_id
-from raftpay.errors import BooksRestored, ClientError, ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.errors import ClientError, Rejected
 from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.types import Transfer, TransferFlag
 from raftpay.payments import money
-from raftpay.payments.register import AFTER_LOSS, is_restored
 from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency, typed_currency
 from raftpay_cli.command import ShortGroup, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import flag_names, not_found, open_client, record_value, result_value, tell_refusal
+from raftpay_cli.ledger import flag_names, not_found, open_client, outcome_value, record_value, tell_outcome
+from raftpay_cli.metadata import metadata_option, words_of
 from raftpay_cli.output import emit, facts, moment, say, word
+from raftpay_cli.sending import doubted, id_option, sending
 from raftpay_cli.settings import Settings
-from raftpay_cli.streams import problem_with, reason
 
 TARGETS: Final = {
     "post": TransferFlag.POST_PENDING,
@@ -63,7 +61,7 @@ class _Asked:
 
 @transfer.command()
 @click.argument("words", nargs=-1, metavar="[DEBIT CREDIT] [AMOUNT] [CURRENCY]")
-@click.option("--id", "transfer_id", help="The transfer's id; generated if not given. Give it to try again.")
+@id_option("transfer")
 @click.option(
     "--currency",
     default="",
@@ -72,6 +70,7 @@ class _Asked:
 )
 @click.option("--code", type=click.IntRange(0, 65535), default=0, help="Your own category, 0 to 65535.")
 @click.option("--reference", default="", help="Free text, up to 140 characters.")
+@metadata_option()
 @click.option("--pending", is_flag=True, help="Only reserve the amount; --post or --void it later.")
 @click.option(
     "--timeout",
@@ -81,6 +80,7 @@ class _Asked:
     metavar="SECONDS",
     help="With --pending: expires after this many seconds; 0 means never.",
 )
+@click.option("--maker-only", is_flag=True, help="With --pending: only your token or certificate may post or void it.")
 @click.option("--post", metavar="ID", help="Post the pending transfer ID, all of it or AMOUNT.")
 @click.option("--void", metavar="ID", help="Void the pending transfer ID.")
 @click.option("--reverse", metavar="ID", help="Send the posted transfer ID back, all of it or AMOUNT.")
@@ -94,10 +94,11 @@ def create(
     settings: Settings,
     /,
     words: tuple[str, ...],
-    transfer_id: str | None,
+    given_id: str | None,
     currency: str,
     code: int,
     reference: str,
+    metadata: dict[str, str],
     timeout_s: int,
     minor: bool,
     **options: str | bool | None,
@@ -112,12 +113,10 @@ def create(
     If an answer was lost, repeat the transfer with the same --id: it takes effect once. Without --id, a new one is
     printed on stderr before anything is sent. Scripts should always give an id, or a retry pays twice.
     """
-    if transfer_id == "":
-        raise click.UsageError("--id is empty, as if a variable were not set: give an id, or leave the option out")
     target, flags = _flags(options)
     asked = _sort_words(words, currency, has_target=bool(target), is_void=bool(flags & TransferFlag.VOID_PENDING))
     with open_client(settings, follows_switch=True) as client:
-        with _doubted(transfer_id):
+        with doubted(given_id):
             unit = _unit(client, asked, target)
             # Whoever is limited to accounts of their own has to name the debited one.
             is_of_hold = flags & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
@@ -126,7 +125,7 @@ def create(
             raise _unknown_currency(asked, target)
         amount = None if asked.amount is None else parse_amount(asked.amount, unit, is_minor=minor)
         event = Transfer(
-            transfer_id or new_id(),
+            given_id or new_id(),
             asked.debit_account if hold is None else hold.debit_account,
             asked.credit_account,
             amount,
@@ -136,8 +135,9 @@ def create(
             currency=unit,
             target_id=target,
             timeout_s=timeout_s,
+            metadata=metadata or None,
         )
-        return _send(settings, client, event, is_given=transfer_id is not None)
+        return _send(settings, client, event, is_given=given_id is not None)
 
 
 @transfer.command("show")
@@ -150,6 +150,9 @@ def show_transfer(settings: Settings, transfer_id: str) -> int:
     """
     with open_client(settings, follows_switch=True) as client:
         record = client.lookup_transfers([transfer_id])[0]
+        if record is None and _is_transaction(client, transfer_id):
+            say(f"{transfer_id} is a transaction, and is in the ledger: use `raftpay transaction show`.")
+            return not_found("transfer", transfer_id, settings)
     if record is None:
         code = not_found("transfer", transfer_id, settings)
         say("If it was sent and its answer lost, it may still arrive: to be sure, send the same again with this id.")
@@ -157,6 +160,13 @@ def show_transfer(settings: Settings, transfer_id: str) -> int:
     found = record
     emit(record_value(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
     return ExitCode.OK
+
+
+def _is_transaction(client: Client, event_id: str) -> bool:
+    try:
+        return client.lookup_transactions([event_id]) != [None]
+    except Rejected:
+        return False  # Nodes of an older release have none.
 
 
 def _flags(options: dict[str, str | bool | None]) -> tuple[str, TransferFlag]:
@@ -194,19 +204,6 @@ def _sort_words(words: Sequence[str], currency: str, *, has_target: bool, is_voi
     return _Asked(debit_account, credit_account, amount or None, named or currency)
 
 
-@contextlib.contextmanager
-def _doubted(given_id: str | None) -> Iterator[None]:
-    """A given id may be from an earlier run, so getting no answer now does not mean that it did not happen."""
-    try:
-        yield
-    except (NotCommitted, Rejected) as error:
-        if given_id is None:
-            raise
-        raise OutcomeUnknown(
-            f"{error}\nThis run sent nothing, but an earlier one may have. {_again(given_id)}"
-        ) from error
-
-
 def _unit(client: Client, asked: _Asked, target: str) -> str:
     """The currency in which to read the amount. Raises AmountError for a typo, ERU for EUR."""
     if not asked.currency or asked.currency not in money.EXPONENTS:
@@ -237,48 +234,22 @@ def _unknown_currency(asked: _Asked, target: str) -> Rejected:
     return Rejected(f"there is no {missing}, so the currency of {asked.amount} is not known: correct the id")
 
 
-def _announce(transfer_id: str) -> None:
-    """Print a new id before anything is sent, so that the outcome can be found whatever happens to us."""
-    say(f"Sending it with --id {transfer_id}")
-    if (problem := problem_with(sys.stderr)) is not None:
-        raise ConfigError(
-            f"the new transfer's id could not be written to stderr ({reason(problem)}), and without it nobody could "
-            "find out later what became of the transfer. Nothing was sent: choose the id yourself with --id ID"
-        )
-
-
 def _send(settings: Settings, client: Client, event: Transfer, *, is_given: bool) -> int:
     """is_given: whether the user chose the id."""
-    if not is_given:
-        _announce(event.id)
-    try:
+    with sending(settings, "transfer", event.id, is_given=is_given):
         # A given id may be from an earlier run, whose attempt can still arrive.
         outcome = client.create_transfers([event], sent_before=is_given)[0]
         if outcome.is_ok:
             settings.settle(f"The transfer {event.id} is in the ledger.")
-    except BooksRestored as error:
-        raise NotCommitted(f"{error.args[0]}. {AFTER_LOSS}. {_again(event.id)}") from error
-    except OutcomeUnknown as error:
-        told = f"{error.args[0]}. {AFTER_LOSS}." if is_restored(error) else error
-        raise OutcomeUnknown(f"{told}\n{_again(event.id)}") from error
-    except KeyboardInterrupt:
-        if settings.done is None:
-            say(f"It may have happened. {_again(event.id)}")
-        raise
     record = _look_up(client, event.id) if outcome.is_ok else None
     value = {
-        **result_value(event.id, outcome.result, outcome.timestamp),
+        **outcome_value(event.id, outcome),
         "transfer": None if record is None else record_value(record),
     }
     if outcome.is_ok or settings.is_json:
         pairs = [("result", word(outcome.result.wire_name)), *(_facts(record) if record else [("transfer", event.id)])]
         emit(value, is_json=settings.is_json, table=lambda: [facts(pairs)])
-    return ExitCode.OK if outcome.is_ok else tell_refusal(event.id, outcome.result)
-
-
-def _again(transfer_id: str) -> str:
-    # Not `transfer show`: a transfer that it does not find can still arrive, and people who then pay again pay twice.
-    return f"Run the same command again with --id {transfer_id}: it takes effect once, and you are told the outcome"
+    return ExitCode.OK if outcome.is_ok else tell_outcome(event.id, outcome)
 
 
 def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:
@@ -307,4 +278,10 @@ def _facts(record: TransferRecord) -> Iterator[tuple[str, str | Text]]:
         yield "code", str(record.code)
     if record.reference:
         yield "reference", record.reference
+    if record.metadata:
+        yield "metadata", words_of(record.metadata)
+    if record.transaction_id:
+        yield "leg of", record.transaction_id
+    if record.by:
+        yield "by", record.by
     yield "time", moment(record.timestamp)

@@ -5,6 +5,7 @@ Both books have the same history up to the moment of the recovery. That moment i
 after it is read, a page at a time: memory does not grow with the ledger. The books of now may be in use.
 """
 
+import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
@@ -23,12 +24,14 @@ from raftpay.ledger import (
     CreateTransfers,
     Ledger,
     Page,
+    Transaction,
+    TransactionRecord,
     Transfer,
     TransferFlag,
     TransferQuery,
     TransferRecord,
 )
-from raftpay.ledger.transfers import PENDING, POST, VOID
+from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
 from raftpay.payments.export import has_line
 from raftpay.payments.ids import RETRIED, next_id
 from raftpay.payments.register import FILES, is_run, is_same_run, run_name, run_record
@@ -47,10 +50,11 @@ _ANOTHER_RUN: Final = (
     "Another run of its file may have its id now: run `raftpay pay` with the file again, with its original --run"
 )
 _IN_A_CHAIN: Final = "It is part of a linked chain, which only its sender can send again as a whole"
+_MAKER_ONLY: Final = "It is a hold that only its maker may end, so only its maker can send it again"
 # The objections whose transfers must not be sent again as they were. The ledger would refuse the first, and spend its
 # id. The second would be paid twice if the refusal is lost as well: the first id of its line is unused then. The third
-# would pass for paid. The fourth would take effect without the rest of its chain.
-NOT_AS_BEFORE: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN)
+# would pass for paid. The fourth would take effect without the rest of its chain. The fifth would get another maker.
+NOT_AS_BEFORE: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN, _MAKER_ONLY)
 # What becomes of a reservation that is not posted.
 _ENDED: Final = ("voided", "expired")
 _PLACE_BITS: Final = 30
@@ -113,7 +117,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class AccountFinding:
-    """An account that is missing now, or has another status or overdraft limit."""
+    """An account that is missing now, or has another status, overdraft limit or metadata."""
 
     then: AccountRecord
     now: AccountRecord | None
@@ -124,8 +128,12 @@ def compare_accounts(old: Ledger, new: Books) -> Iterator[AccountFinding]:
         # Those that the ledger opens by itself have a space in their ids.
         asked = [account for account in accounts if " " not in account.id]
         for then, now in zip(asked, new.lookup_accounts([account.id for account in asked]), strict=True):
-            if now is None or (then.status, then.overdraft_limit) != (now.status, now.overdraft_limit):
+            if now is None or _settings(then) != _settings(now):
                 yield AccountFinding(then, now)
+
+
+def _settings(account: AccountRecord) -> object:
+    return account.status, account.overdraft_limit, account.metadata
 
 
 def compare_transfers(old: Ledger, new: Books, *, certain_until: int, now_ns: int) -> Iterator[Finding]:
@@ -239,7 +247,8 @@ class _Comparison:
                 yield Finding(Fate.OTHERWISE, then, now, why)
             elif now is None:
                 judged = self._judge(then, targets.get(then.target_id))
-                is_in_chain = (follows_link or self._is_linked) and judged.fate in (Fate.LOST, Fate.DECIDE)
+                is_in_chain = (follows_link or self._is_linked) and not then.transaction_id
+                is_in_chain = is_in_chain and judged.fate in (Fate.LOST, Fate.DECIDE)
                 yield Finding(Fate.DECIDE, then, why=_IN_A_CHAIN, hold=judged.hold) if is_in_chain else judged
             else:
                 yield Finding(Fate.AGAIN if _content(now) == _content(then) else Fate.OTHERWISE, then, now)
@@ -267,7 +276,7 @@ class _Comparison:
             return Finding(Fate.NOTHING, then, why="The hold that it voided does not exist now")
         if flags & POST and target_status == "posted":
             return Finding(Fate.OTHERWISE, then, why="The hold was posted again, under another id")
-        why = self._objection(then, target_status)
+        why = self._objection(then, target_status, target_is_there=target is not None)
         hold = target if target_status == "pending" else None
         return Finding(Fate.DECIDE if why else Fate.LOST, then, why=why, hold=hold)
 
@@ -276,7 +285,7 @@ class _Comparison:
         is_due = 0 < hold.timeout_s * 10**9 <= self._now_ns - hold.timestamp
         return "expired" if is_due and hold.pending_status == "pending" else hold.pending_status
 
-    def _objection(self, then: TransferRecord, target_status: str) -> str:
+    def _objection(self, then: TransferRecord, target_status: str, *, target_is_there: bool) -> str:
         """Why a file cannot bring the transfer back, or must not before a person has decided; "" if it can."""
         if not _is_sent(then):
             return "It records an admin action: repeat the action if it is still wanted"
@@ -288,9 +297,38 @@ class _Comparison:
             return "It may never have been committed, and its sender may have paid in another way"
         if then in self._payments_since:
             return "The same amount was paid between the same accounts since, under another id: perhaps instead of it"
+        if then.transaction_id:
+            return _objection_to_leg(then, target_is_there=target_is_there)
         if then.target_id or then.pending_status == "posted":
             return "It belongs to another transfer, which a file of payments cannot express"
+        if then.flags & TransferFlag.MAKER_ONLY:
+            return _MAKER_ONLY
         return "" if has_line(as_sent(then)) else "No file of payments can express it"
+
+
+def _objection_to_leg(leg: TransferRecord, *, target_is_there: bool) -> str:
+    if leg.flags & TransferFlag.MAKER_ONLY:
+        return _MAKER_ONLY
+    return "It depends on a transfer that is missing too" if leg.target_id and not target_is_there else ""
+
+
+def as_a_whole(legs: Sequence[Finding]) -> list[Finding]:
+    """The findings about one transaction, revised so that it comes back with all its legs or not at all."""
+    if all(leg.fate is legs[0].fate for leg in legs) and legs[0].fate is not Fate.DECIDE:
+        return list(legs)
+    odd = [leg for leg in legs if leg.fate is not Fate.LOST]
+    # Without a command, it would be wrong to send it as it was.
+    worst = next(
+        (leg for leg in odd if leg.is_withheld or leg.why in NOT_AS_BEFORE or leg.fate is not Fate.DECIDE), None
+    )
+    why = (worst or odd[0]).why or f"Its leg {(worst or odd[0]).record.id} was {(worst or odd[0]).fate}"
+    missing = (Fate.LOST, Fate.DECIDE)
+    return [
+        dataclasses.replace(leg, fate=Fate.DECIDE, why=why, is_withheld=worst is not None)
+        if leg.fate in missing
+        else leg
+        for leg in legs
+    ]
 
 
 class _Payments:
@@ -319,7 +357,7 @@ class _Payments:
 
 def _content(record: TransferRecord) -> TransferRecord:
     """What its sender decided, under whichever id."""
-    return replace(record, id="", timestamp=0, pending_status="")
+    return replace(record, id="", timestamp=0, pending_status="", by="")
 
 
 def as_sent(record: TransferRecord) -> Transfer:
@@ -336,4 +374,12 @@ def as_sent(record: TransferRecord) -> Transfer:
         currency=record.currency,
         target_id=record.target_id,
         timeout_s=record.timeout_s,
+        metadata=record.metadata or None,
     )
+
+
+def transaction_as_sent(record: TransactionRecord) -> Transaction:
+    """The request that makes this transaction."""
+    legs = [replace(leg, flags=leg.flags & ~_LINKED) for leg in map(as_sent, [] if record.reverses else record.legs)]
+    legs = [replace(leg, debit_account="", credit_account="") if leg.flags & REVERSAL else leg for leg in legs]
+    return Transaction(record.id, legs, record.conditions, record.metadata or None, record.reverses)

@@ -1,31 +1,37 @@
 """Sums up what a comparison of two books has found, and writes what is missing into files that bring it back.
 
-There are three files beside each other: payments for `raftpay pay`, accounts for `raftpay account load`, and what a
-person has to decide, each with the command that does it. Nothing that is missing is left out of them, except transfers
-that moved no money in the end, and mistakes that the restore was meant to undo.
+There are four files: accounts for `raftpay account load`, payments for `raftpay pay`, transactions and
+whatever has metadata for `raftpay transaction load`, and what a person has to decide, each with the command that does
+it. Nothing that is missing is left out of them, except transfers that moved no money in the end, and mistakes that the
+restore was meant to undo.
 """
 
 import os
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import groupby
 from pathlib import Path
 from typing import Final, Self, TextIO
 
 from raftpay.errors import ConfigError, StorageError
-from raftpay.ledger import ACTS, Ledger, TransferFlag, TransferRecord
+from raftpay.ledger import ACTS, Account, AccountFlag, AccountRecord, Ledger, Transaction, TransferFlag, TransferRecord
+from raftpay.ledger.metadata import text_of
 from raftpay.payments import csv_out, moment, money
 from raftpay.payments.export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
+from raftpay.payments.json_lines import Event, line_of
 from raftpay.recovery.comparing import (
     NOT_AS_BEFORE,
     AccountFinding,
     Books,
     Fate,
     Finding,
+    as_a_whole,
     as_sent,
     compare_accounts,
     compare_transfers,
+    transaction_as_sent,
 )
 from raftpay.recovery.undoing import Undoing
 
@@ -65,7 +71,7 @@ class Tally:
 class Summary:
     """open_holds: pending transfers that are open only because their post or void is missing.
 
-    altered_accounts: those with another status or overdraft limit than before.
+    altered_accounts: those with another status, overdraft limit or metadata than before.
     """
 
     transfers: dict[Fate, Tally] = field(default_factory=lambda: {fate: Tally() for fate in Fate})
@@ -106,13 +112,21 @@ def reconcile(
         elif files is not None and undoing is not None:
             files.add_suspect_account(account, may_open=undoing.is_named)
     findings = compare_transfers(old, new, certain_until=certain_until, now_ns=now_ns)
-    for found in findings if undoing is None else map(undoing.revise, findings):
-        record = found.record
-        summary.transfers[found.fate].add(record.id, record.currency, record.amount)
-        if found.hold is not None:
-            summary.open_holds.add(found.hold.id, found.hold.currency, found.hold.amount)
-        if files is not None:
-            files.add_transfer(found)
+    for (transaction_id, _), group in groupby(findings, _unit_of):
+        legs = list(group)
+        legs = legs if undoing is None else undoing.revise_all(legs)
+        legs = as_a_whole(legs) if transaction_id else legs
+        for found in legs:
+            record = found.record
+            summary.transfers[found.fate].add(record.id, record.currency, record.amount)
+            if found.hold is not None:
+                summary.open_holds.add(found.hold.id, found.hold.currency, found.hold.amount)
+        if files is not None and transaction_id:
+            (whole,) = old.lookup_transactions([transaction_id])
+            assert whole is not None, "its legs are in the old ledger"
+            files.add_transaction(transaction_as_sent(whole), legs)
+        elif files is not None:
+            files.add_transfer(legs[0])
     if undoing is not None:
         undoing.check_all_seen()
     if files is not None:
@@ -120,8 +134,15 @@ def reconcile(
     return summary
 
 
+def _unit_of(found: Finding) -> tuple[str, object]:
+    """The same for the legs of one transaction of the old ledger, and for nothing else."""
+    if found.then is not None and found.then.transaction_id:
+        return found.then.transaction_id, None
+    return "", (found.record.id, found.then is None)
+
+
 class LostFiles:
-    """The files that bring back what is missing: NAME.csv, NAME.accounts.csv and NAME.decide.csv.
+    """The files that bring back what is missing: NAME.csv, NAME.accounts.csv, NAME.jsonl and NAME.decide.csv.
 
     Used as a context. At its end the files with something in them are in their places; after an error there are none.
     """
@@ -131,6 +152,9 @@ class LostFiles:
         self.payments = _Table(path, PAYMENT_COLUMNS)
         self.accounts = _Table(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS)
         self.decisions = _Table(path.with_suffix(f".decide{path.suffix}"), DECISION_COLUMNS)
+        self.rest = _Table(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), ())
+        # The accounts that it uses. Their later payments go there too, so that each account sees the same order.
+        self._in_rest: set[str] = set()
         # How many of the first decisions are about accounts; payments may depend on them.
         self.of_accounts = 0
         # Accounts to freeze again.
@@ -140,13 +164,18 @@ class LostFiles:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        for table in (self.payments, self.accounts, self.decisions):
+        for table in (self.payments, self.accounts, self.rest, self.decisions):
             table.close(is_complete=error is None)
 
     def add_account(self, found: AccountFinding) -> None:
         then, now = found.then, found.now
+        if now is not None and now.metadata != then.metadata:
+            options = _metadata_options(then.metadata)
+            removed = [f"--remove={key}" for key in now.metadata if key not in then.metadata]
+            update = [] if options is None else ["account", "update", then.id, *options, *removed]
+            self._decide("It had other metadata", update, then.id)
         if now is None:
-            self.accounts.add(account_line(then), then.currency)
+            self._open(then)
         elif now.overdraft_limit != then.overdraft_limit:
             limit = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
             self._decide("It had another overdraft limit", limit, then.id)
@@ -162,19 +191,51 @@ class LostFiles:
         """The same after a restore that undid something: a changed limit or status may have been the mistake."""
         then = found.then
         if found.now is None and may_open:
-            self.accounts.add(account_line(then), then.currency)
+            self._open(then)
             if then.status == "open":
                 return
         limit = money.format(then.overdraft_limit, then.currency)
-        why = (
-            f"The account was {then.status}, with overdraft limit {limit}. The restore may have been meant to undo that"
-        )
-        self._decide(why, [], then.id)
+        why = f"The account was {then.status}, with overdraft limit {limit}"
+        why += f" and the metadata {text_of(then.metadata)}" if then.metadata else ""
+        self._decide(f"{why}. The restore may have been meant to undo that", [], then.id)
         self.of_accounts = self.decisions.count
+
+    def _open(self, account: AccountRecord) -> None:
+        if not account.metadata:
+            self.accounts.add(account_line(account), account.currency)
+            return
+        flags = account.flags & ~int(AccountFlag.LINKED | AccountFlag.IMPORTED)
+        fields = account.id, account.currency, account.code, flags, account.reference, account.overdraft_limit
+        self._add_to_rest(Account(*fields, metadata=account.metadata), [account.id])
+
+    def _add_to_rest(self, event: Event, accounts: Sequence[str]) -> None:
+        self.rest.add([line_of(event)], "")
+        self._in_rest.update(accounts)
+
+    def add_transaction(self, event: Transaction, legs: Sequence[Finding]) -> None:
+        """legs: from `as_a_whole`."""
+        if legs[0].fate is Fate.LOST:
+            self._add_to_rest(
+                event, [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
+            )
+            return
+        # The command is on the line of the first leg.
+        words = ["transaction", "load", "--line", line_of(event)]
+        for leg in legs:
+            if leg.fate is Fate.DECIDE:
+                self._decide(
+                    f"A leg of {event.id}. {leg.why}", [] if leg.is_withheld else words, leg.record.id, leg.record
+                )
+                words = []
+            else:
+                self.add_transfer(leg)
 
     def add_transfer(self, found: Finding) -> None:
         record = found.record
-        if found.fate is Fate.LOST:
+        accounts = record.debit_account, record.credit_account
+        if found.fate is Fate.LOST and (record.metadata or not self._in_rest.isdisjoint(accounts)):
+            self._add_to_rest(as_sent(record), accounts)
+        elif found.fate is Fate.LOST:
             self.payments.add(payment_line(as_sent(record)), record.currency)
         elif found.fate is Fate.DECIDE:
             words = [] if found.is_withheld or found.why in NOT_AS_BEFORE else _command(record)
@@ -196,7 +257,7 @@ class LostFiles:
 
 
 class _Table:
-    """A CSV file, written under another name until it is complete. count: of its lines.
+    """A CSV file, or without columns one of plain lines. It has another name until it is complete. count: of its lines.
 
     options: with these `raftpay` reads it: they confirm currencies unknown to ISO 4217.
     """
@@ -214,8 +275,12 @@ class _Table:
         with self._told():
             if self._file is None:
                 self._file = self._partial.open("w", encoding="utf-8", newline="")
-                csv_out.Writer(self._file).writerow(self._columns)
-            csv_out.Writer(self._file).writerow(line)
+                if self._columns:
+                    csv_out.Writer(self._file).writerow(self._columns)
+            if self._columns:
+                csv_out.Writer(self._file).writerow(line)
+            else:
+                self._file.write(f"{line[0]}\n")
         self.count += 1
         self._currencies[currency] = None
 
@@ -247,7 +312,8 @@ class _Table:
 def _command(record: TransferRecord) -> list[str]:
     """The words after `raftpay` that make the transfer again under its id; none if only its sender can."""
     flags = TransferFlag(record.flags)
-    if record.debit_account == ACTS or flags & ~TransferFlag(sum(_TARGETED) + sum(_OPTIONS)):
+    metadata = _metadata_options(record.metadata)
+    if metadata is None or record.debit_account == ACTS or flags & ~TransferFlag(sum(_TARGETED) + sum(_OPTIONS)):
         return []
     target = next((option for flag, option in _TARGETED.items() if flags & flag), None)
     words = [record.debit_account, record.credit_account] if target is None else [target, record.target_id]
@@ -257,4 +323,11 @@ def _command(record: TransferRecord) -> list[str]:
     words += [f"--{str(flag.name).lower().replace('_', '-')}" for flag in _OPTIONS if flags & flag]
     words += ["--timeout", str(record.timeout_s)] if record.timeout_s else []
     words += ["--code", str(record.code)] if record.code else []
-    return ["transfer", *words, *([f"--reference={record.reference}"] if record.reference else [])]
+    return ["transfer", *words, *([f"--reference={record.reference}"] if record.reference else []), *metadata]
+
+
+def _metadata_options(metadata: Mapping[str, str]) -> list[str] | None:
+    """None if a command line cannot say it."""
+    return (
+        None if any("=" in key for key in metadata) else [f"--metadata={key}={text}" for key, text in metadata.items()]
+    )

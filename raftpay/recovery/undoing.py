@@ -3,13 +3,13 @@
 Only the operator knows which of the missing transfers were mistakes. Until they are named, nothing is brought back.
 Once they are, the rest is, except what may have depended on them:
 
-1. a post, void or reversal of a withheld transfer, and the rest of its linked chain;
+1. a post, void or reversal of a withheld transfer, and the rest of its linked chain or transaction;
 2. a payment out of an account that a withheld transfer had funded, and so on downstream;
 3. a payment into an account that a mistake had drained: it may be a refund;
 4. a balancing transfer on any of these accounts: its amount came from their balances.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -25,7 +25,8 @@ _REPEATED: Final = "This mistake was sent again after the restore: reverse it, a
 class Undoing:
     """Revises the findings of one comparison, which it must be given in their order.
 
-    mistakes: ids of transfers or accounts; one that ends with * stands for all that begin so. None named: all may be.
+    mistakes: ids of transfers, transactions or accounts; one that ends with * stands for all that begin so.
+        None named: all may be.
     unaffected: accounts whose later payments did not depend on the mistakes.
     known: mistakes that the restore has named. They stay undone too, but may be only the first of many.
     _withheld, _funded, _drained: transfers and accounts, each with the mistake that it goes back to.
@@ -60,14 +61,27 @@ class Undoing:
                 "earlier point"
             )
 
+    def revise_all(self, legs: Sequence[Finding]) -> list[Finding]:
+        """legs: a single transfer, or all of a transaction. What withholds one of them withholds all."""
+        if len(legs) > 1:
+            records = [leg.record for leg in legs]
+            self._chain = next(
+                filter(None, (one.id if self._is_named(one) else self._cause(one) for one in records)), ""
+            )
+        return [self.revise(leg) for leg in legs]
+
+    def _is_named(self, then: TransferRecord) -> bool:
+        # No short cut: each name that matches must count as seen.
+        names = filter(None, (then.id, then.transaction_id, then.debit_account, then.credit_account))
+        return sum(map(self.is_mistake, names)) > 0
+
     def revise(self, found: Finding) -> Finding:
         then = found.then
         if then is None:
             return found
         if not self.is_named:
             return _withhold(found, _UNNAMED)
-        # No short cut: each name that matches must count as seen.
-        named = [id_ for id_ in (then.id, then.debit_account, then.credit_account) if self.is_mistake(id_)]
+        named = self._is_named(then)
         cause = then.id if named else self._cause(then)
         self._chain = cause if then.flags & TransferFlag.LINKED else ""
         if not cause:

@@ -1,0 +1,74 @@
+"""Shared by the commands that move money under one id: whatever happens, the user learns the id and what to do."""
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import click
+
+from raftpay.errors import BooksRestored, ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.payments.register import AFTER_LOSS, is_restored
+from raftpay_cli.output import say
+from raftpay_cli.settings import Settings
+from raftpay_cli.streams import problem_with, reason
+
+_Function = TypeVar("_Function", bound=Callable[..., object])
+
+
+def id_option(noun: str) -> Callable[[_Function], _Function]:
+    """The command gets `given_id`, or None."""
+
+    def check(_: click.Context, __: click.Parameter, given_id: str | None) -> str | None:
+        if given_id == "":
+            raise click.UsageError("--id is empty, as if a variable were not set: give an id, or leave the option out")
+        return given_id
+
+    help_text = f"The {noun}'s id; generated if not given. Give it to try again."
+    return click.option("--id", "given_id", callback=check, help=help_text)
+
+
+@contextlib.contextmanager
+def doubted(given_id: str | None) -> Iterator[None]:
+    """A given id may be from an earlier run, so getting no answer now does not mean that it did not happen."""
+    try:
+        yield
+    except (NotCommitted, Rejected) as error:
+        if given_id is None:
+            raise
+        raise OutcomeUnknown(
+            f"{error}\nThis run sent nothing, but an earlier one may have. {_again(given_id)}"
+        ) from error
+
+
+@contextlib.contextmanager
+def sending(settings: Settings, noun: str, event_id: str, *, is_given: bool) -> Iterator[None]:
+    """Around the call that sends it. is_given: whether the user chose the id."""
+    if not is_given:
+        _announce(noun, event_id)
+    try:
+        yield
+    except BooksRestored as error:
+        raise NotCommitted(f"{error.args[0]}. {AFTER_LOSS}. {_again(event_id)}") from error
+    except OutcomeUnknown as error:
+        told = f"{error.args[0]}. {AFTER_LOSS}." if is_restored(error) else error
+        raise OutcomeUnknown(f"{told}\n{_again(event_id)}") from error
+    except KeyboardInterrupt:
+        if settings.done is None:
+            say(f"It may have happened. {_again(event_id)}")
+        raise
+
+
+def _announce(noun: str, event_id: str) -> None:
+    """Print a new id before anything is sent, so that the outcome can be found whatever happens to us."""
+    say(f"Sending it with --id {event_id}")
+    if (problem := problem_with(sys.stderr)) is not None:
+        raise ConfigError(
+            f"the new {noun}'s id could not be written to stderr ({reason(problem)}), and without it nobody could "
+            f"find out later what became of the {noun}. Nothing was sent: choose the id yourself with --id ID"
+        )
+
+
+def _again(event_id: str) -> str:
+    # Not `transfer show`: a transfer that it does not find can still arrive, and people who then pay again pay twice.
+    return f"Run the same command again with --id {event_id}: it takes effect once, and you are told the outcome"

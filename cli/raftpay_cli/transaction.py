@@ -1,0 +1,228 @@
+"""`raftpay transaction …`: several transfers under one id, all or none."""
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import groupby
+from pathlib import Path
+from typing import Any, Final
+
+import click
+import msgspec
+from rich.table import Table
+
+from raftpay.client import Client, Outcomes, TransactionOutcome, new_id
+from raftpay.errors import ClientError, ConfigError, Rejected
+from raftpay.ledger import Account, Condition, Transaction, TransactionRecord, Transfer
+from raftpay.ledger.types import TransferFlag
+from raftpay.payments.json_lines import Event, event_in
+from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency
+from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger import flag_names, not_found, open_client, outcome_value, record_value, tell_outcome
+from raftpay_cli.metadata import metadata_option, words_of
+from raftpay_cli.output import emit, facts, moment, say, table
+from raftpay_cli.sending import doubted, id_option, sending
+from raftpay_cli.settings import Settings
+
+# Lines of a file in one call, which has its own deadline.
+_BATCH: Final = 500
+
+_Bounds = tuple[tuple[str, str], ...]
+
+
+@click.group(cls=Group)
+def transaction() -> None:
+    """Make several transfers under one id, all or none; show or reverse them as a whole."""
+
+
+@transaction.command()
+@click.option("--leg", "legs", nargs=3, multiple=True, required=True, metavar="DEBIT CREDIT AMOUNT", help="Repeatable.")
+@id_option("transaction")
+@click.option("--min", "lows", nargs=2, multiple=True, metavar="ACCOUNT AMOUNT", help="Its lowest balance afterwards.")
+@click.option(
+    "--max", "highs", nargs=2, multiple=True, metavar="ACCOUNT AMOUNT", help="Its highest balance afterwards."
+)
+@click.option("--with-holds", is_flag=True, help="--min and --max must also hold however the open holds end.")
+@click.option("--code", type=click.IntRange(0, 65535), default=0, help="Your own category for each leg, 0 to 65535.")
+@click.option("--reference", default="", help="Free text for each leg, up to 140 characters.")
+@metadata_option()
+@click.option("--minor", is_flag=True, help=MINOR_HELP)
+@pass_settings
+def create(
+    settings: Settings,
+    legs: tuple[tuple[str, str, str], ...],
+    given_id: str | None,
+    lows: _Bounds,
+    highs: _Bounds,
+    with_holds: bool,
+    code: int,
+    reference: str,
+    metadata: dict[str, str],
+    minor: bool,
+) -> int:
+    """Make a transaction: all its legs, in order, or none.
+
+    \b
+    raftpay transaction create --id order-17 --leg ann shop 9.50 --leg ann fees 0.50 --min ann 10.00
+
+    Each AMOUNT is in the currency of its accounts, as for `raftpay transfer`. If an answer was lost, repeat the command
+    with the same --id: it takes effect once. For legs that hold, post or reverse, use `raftpay transaction load`.
+    """
+    with open_client(settings, follows_switch=True) as client:
+        with doubted(given_id):
+            names = [*{name: None for name, *_ in (*legs, *lows, *highs)}]
+            found = dict(zip(names, client.lookup_accounts(names), strict=True))
+
+        def read(account_id: str, text: str) -> int:
+            account, (amount, named) = found[account_id], split_currency(text)
+            if account is None:
+                raise Rejected(f"there is no account {account_id!r}, so the currency of {text} is not known")
+            if named not in ("", account.currency):
+                raise ConfigError(f"{account_id} is in {account.currency}, not in {named}: nothing was sent")
+            return parse_amount(amount, account.currency, is_minor=minor)
+
+        def bound(account_id: str, text: str) -> int:
+            return -read(account_id, text[1:]) if text.startswith("-") else 0 if text == "0" else read(account_id, text)
+
+        event = Transaction(
+            given_id or new_id(),
+            [Transfer("", debit, credit, read(debit, text), code, reference=reference) for debit, credit, text in legs],
+            [Condition(name, bound(name, text), None, with_holds) for name, text in lows]
+            + [Condition(name, None, bound(name, text), with_holds) for name, text in highs],
+            metadata or None,
+        )
+        return _send(settings, client, event, is_given=given_id is not None)
+
+
+@transaction.command()
+@click.argument("target_id", metavar="TARGET")
+@id_option("reversal")
+@metadata_option()
+@pass_settings
+def reverse(settings: Settings, target_id: str, given_id: str | None, metadata: dict[str, str]) -> int:
+    """Undo the transaction TARGET with a new one: send back what it posted, and void its holds."""
+    event = Transaction(given_id or new_id(), metadata=metadata or None, reverses=target_id)
+    with open_client(settings, follows_switch=True) as client:
+        return _send(settings, client, event, is_given=given_id is not None)
+
+
+@transaction.command("show")
+@click.argument("transaction_id", metavar="ID")
+@pass_settings
+def show_transaction(settings: Settings, transaction_id: str) -> int:
+    """Show the transaction ID: its legs, and the balances right after it."""
+    with open_client(settings, follows_switch=True) as client:
+        record = client.lookup_transactions([transaction_id])[0]
+    if record is None:
+        code = not_found("transaction", transaction_id, settings)
+        say("It may have been refused, or may still arrive: to be sure, send the same again with this id.")
+        return code
+    found = record
+    emit(record_value(found), is_json=settings.is_json, table=lambda: _tables(found))
+    return ExitCode.OK
+
+
+@transaction.command()
+@click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False, exists=True))
+@click.option("--line", metavar="JSON", help="A single line, instead of FILE.")
+@pass_settings
+def load(settings: Settings, file: Path | None, line: str | None) -> int:
+    """Make the transactions in FILE, in order. Safe to run again: each id takes effect once.
+
+    A line is a JSON object with one key: transaction, transfer or account. Its fields are those of the Python client,
+    with flags by name and with _minor after the names of amounts. Nothing is sent unless every line can be read.
+
+    \b
+    {"transaction": {"id": "order-17", "metadata": {"order": "17"}, "legs": [
+      {"debit_account": "ann", "credit_account": "shop", "amount_minor": 950, "flags": ["pending"]}]}}
+    """
+    if (file is None) == (line is None):
+        raise click.UsageError("expected FILE or --line")
+    events, counts, refused = _events(file, line), Counter[str](), list[dict[str, Any]]()  # Any: what json carries
+    with open_client(settings, follows_switch=True) as client:
+        for first in range(0, len(events), _BATCH):
+            for _, group in groupby(events[first : first + _BATCH], type):
+                batch = list(group)
+                for event, outcome in zip(batch, _create(client, batch), strict=True):
+                    counts[outcome.result.wire_name if outcome else "refused"] += 1
+                    if not outcome:
+                        refused.append(outcome_value(event.id, outcome))
+                        tell_outcome(event.id, outcome)
+    code = ExitCode.REFUSED if refused else ExitCode.OK
+    told = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
+    settings.settle(told, code)
+    value = {"created": counts["created"], "exists": counts["exists"], "refused": refused}
+    emit(value, is_json=settings.is_json, table=lambda: [told])
+    return code
+
+
+def _events(file: Path | None, line: str | None) -> list[Event]:
+    try:
+        lines = [line or ""] if file is None else file.read_text(encoding="utf-8-sig").split("\n")
+    except (OSError, UnicodeError) as error:
+        raise ConfigError(f"{file} cannot be read as UTF-8 text: {error}") from error
+    events: dict[tuple[bool, str], Event] = {}
+    for number, text in enumerate(lines, 1):
+        try:
+            if text.strip():
+                event = event_in(text)
+                # Else the second would be told `exists`, and pass for paid.
+                if events.setdefault((isinstance(event, Account), event.id), event) is not event:
+                    raise ConfigError(f"an earlier line has the id {event.id!r} too")
+        except ConfigError as error:
+            raise ConfigError(f"line {number}: {error}. Nothing was sent") from error
+    return list(events.values())
+
+
+def _create(client: Client, batch: list[Any]) -> Outcomes[Any]:  # Any: events of one kind, and their results
+    calls = {Account: client.create_accounts, Transfer: client.create_transfers}
+    return calls.get(type(batch[0]), client.create_transactions)(batch, sent_before=True)  # type: ignore[operator,no-any-return]  # all have this signature
+
+
+def _send(settings: Settings, client: Client, event: Transaction, *, is_given: bool) -> int:
+    with sending(settings, "transaction", event.id, is_given=is_given):
+        outcome = client.create_transaction(event, sent_before=is_given)
+        if outcome.is_ok:
+            settings.settle(f"The transaction {event.id} is in the ledger.")
+    if settings.is_json:
+        emit(_value(event.id, outcome), is_json=True, table=list)
+    elif outcome.is_ok:
+        emit(None, is_json=False, table=lambda: _made(client, event.id, outcome))
+    return ExitCode.OK if outcome.is_ok else tell_outcome(event.id, outcome)
+
+
+def _value(transaction_id: str, outcome: TransactionOutcome) -> dict[str, Any]:  # Any: what json carries
+    return {
+        **outcome_value(transaction_id, outcome),
+        "legs": [msgspec.structs.asdict(leg) for leg in outcome.legs],
+        "balances": {name: msgspec.structs.asdict(after) for name, after in outcome.balances.items()},
+    }
+
+
+def _made(client: Client, transaction_id: str, outcome: TransactionOutcome) -> Iterator[Table | str]:
+    """It has happened, so an error here must not suggest otherwise."""
+    yield f"{outcome.result.wire_name}  {transaction_id}"
+    try:
+        record = client.lookup_transactions([transaction_id])[0]
+    except ClientError as error:
+        say(f"It was made, but could not be looked up: {error}")
+    else:
+        yield from _tables(record) if record is not None else ()
+
+
+def _tables(record: TransactionRecord) -> Iterator[Table | str]:
+    about = {"transaction": record.id, "reverses": record.reverses, "metadata": words_of(record.metadata)}
+    yield facts(
+        (name, text) for name, text in {**about, "by": record.by, "time": moment(record.timestamp)}.items() if text
+    )
+    legs = table("leg", "from", "to", "amount", "kind", right=["amount"])
+    for leg in record.legs:
+        kind = [*flag_names(TransferFlag(leg.flags) & ~TransferFlag.LINKED), *filter(None, [leg.target_id])]
+        shown = f"hold ({leg.pending_status})" if leg.pending_status else " ".join(kind)
+        legs.add_row(leg.id, leg.debit_account, leg.credit_account, show(leg.amount, leg.currency), shown)
+    yield from ("", legs, "")
+    currencies = {name: leg.currency for leg in record.legs for name in (leg.debit_account, leg.credit_account)}
+    balances = table("account", "balance after it", right=["balance after it"])
+    for name, after in record.balances.items():
+        balances.add_row(name, show(after.balance, currencies[name]))
+    yield balances
