@@ -97,6 +97,7 @@ faults: .venv
 	$(BIN)/python -m tests.failpoints
 	$(BIN)/python -m tests.failpoints.recoveries
 	$(BIN)/python -m tests.faults.upkeep
+	$(BIN)/python -m tests.faults.changes
 
 # The files in deploy/, each by its own tool. The first run fetches two of them; systemd-analyze comes with systemd.
 check-deploy: .venv

@@ -175,8 +175,11 @@ def _events(file: Path | None, line: str | None) -> list[Event]:
 
 
 def _create(client: Client, batch: list[Any]) -> Outcomes[Any]:  # Any: events of one kind, and their results
-    calls = {Account: client.create_accounts, Transfer: client.create_transfers}
-    return calls.get(type(batch[0]), client.create_transactions)(batch, sent_before=True)  # type: ignore[operator,no-any-return]  # all have this signature
+    if isinstance(batch[0], Account):
+        return client.create_accounts(batch, sent_before=True)
+    if isinstance(batch[0], Transfer):
+        return client.create_transfers(batch, sent_before=True)
+    return client.create_transactions(batch, sent_before=True)
 
 
 def _send(settings: Settings, client: Client, event: Transaction, *, is_given: bool) -> int:

@@ -16,9 +16,9 @@ import msgspec
 from raftpay.client import AsyncClient, ClientError, NotCommitted, Rejected
 from raftpay.client.arguments import TRANSFER_EVENTS
 from raftpay.client.routing import GO_ON, Router
-from raftpay.ledger.types import Account, Transfer
+from raftpay.ledger.types import Account, Transaction, Transfer
 from raftpay.sim.sockets import ConnectedLoop, Sockets
-from raftpay.sim.told import Told
+from raftpay.sim.told import Told, legs_of
 from raftpay.sim.trace import Trace
 
 # A payer's deadline for a call: shorter than an election, or long enough for most faults.
@@ -33,12 +33,13 @@ Ask = Callable[[AsyncClient], Awaitable[object]]
 
 
 class Operation(msgspec.Struct, eq=False):
-    """What a payer wants: create transfers, open accounts, or ask a question. pending: a transfer to post."""
+    """What a payer wants: transfers, accounts, a transaction, or an answer. pending: a transfer to post."""
 
     transfers: list[Transfer] = []
     accounts: list[Account] = []
     ask: Ask | None = None
     pending: str = ""
+    transaction: Transaction | None = None
 
 
 class Work(Protocol):
@@ -145,6 +146,11 @@ class Payer:
         program, client, transfers = self.program, self.program.client, operation.transfers
         deadline_s = program.rng.choice(DEADLINES_S)
         try:
+            if (whole := operation.transaction) is not None:
+                transfers = legs_of(whole)
+                outcome = await client.create_transaction(whole, deadline_s=deadline_s, sent_before=sent_before)
+                program.told.by_outcome(whole, outcome)
+                return outcome.is_ok
             if operation.ask is not None:
                 await operation.ask(client)
                 return True

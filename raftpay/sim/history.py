@@ -29,7 +29,7 @@ import msgspec
 from raftpay.fronts.rpc_calls import Begin, RpcCall
 from raftpay.ledger import Ledger
 from raftpay.ledger.slices import at_once
-from raftpay.ledger.types import Act, Command, CreateAccounts, CreateTransfers, Request
+from raftpay.ledger.types import Command, CreateAccounts, CreateTransactions, CreateTransfers
 from raftpay.ledger.window import WindowSizes
 from raftpay.operations import Operation, Operations, Read
 from raftpay.raft.entries import REGULAR
@@ -129,7 +129,7 @@ class History:
     def answered(self, attempt: Attempt, result: object) -> None:
         """result: the time and the result numbers."""
         assert isinstance(result, tuple)
-        attempt.time, attempt.results = result
+        attempt.time, attempt.results = result[:2]
         attempt.answered_s = self._trace.now_s()
         if self._end is not None and attempt.time > self._end:
             raise self._trace.violated(
@@ -304,9 +304,9 @@ class _Audit:
     def replay(self, command: Command) -> None:
         self._ask(lambda question: question.time < command.time)
         for request, results in zip(command.requests, self.ledger.apply(command), strict=True):
-            if isinstance(request, Act):
+            if not isinstance(request, CreateAccounts | CreateTransfers | CreateTransactions):
                 continue  # Carries no id: what it changed is seen by questions and digests.
-            key = _key(request)
+            key = tuple(event.id for event in request.events)
             self._seen[key] = self._seen.get(key, 0) + 1
             self._answers[key, results.timestamp] = bytes(results.results)
             for name, result in zip(key, results.results, strict=True):
@@ -363,8 +363,3 @@ class _Audit:
                 f"{key} is in the log {seen} times; of its {len(attempts)} attempts {answered} were answered and "
                 f"{possible} have an unknown outcome, so the others, which were refused, took effect",
             )
-
-
-def _key(request: Request) -> Key:
-    assert isinstance(request, CreateAccounts | CreateTransfers)
-    return tuple(event.id for event in request.events)

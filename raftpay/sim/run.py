@@ -154,6 +154,7 @@ class Simulation:
             spread_s=FAULTS_MAX_S if self.standby.is_used else FAULTS_MIN_S,
         )
         self.workload.split_lists(run.seed, sockets, self.trace)
+        self.workload.add_applications(run.seed, sockets, self.trace)
         self._fault_rng = random.Random(rng.getrandbits(64))
         if "clock" in run.kinds:
             clocks.begin(self._rng, run.seed, self.members)
@@ -174,6 +175,7 @@ class Simulation:
         self.workload.close()
         self._recover()
         self._go_on()
+        self._finish_reading()
         with one_by_one():
             self._compare()
 
@@ -278,6 +280,13 @@ class Simulation:
             what = self.cluster.states() if self.trials.is_done else "a test copy does not take payments"
             raise self.trace.violated("liveness", f"after the check of the backup: {what}")
 
+    def _finish_reading(self) -> None:
+        if (reader := self.workload.reader) is not None:
+            reader.catch_up()
+            self._pass_time(self.schedule.now_s + RECOVERY_S, lambda: reader.is_done and self._is_level())
+            if not reader.is_done:
+                raise self.trace.violated("liveness", f"the reader of changes is stuck: {self.cluster.states()}")
+
     def _is_level(self) -> bool:
         return self.cluster.is_level() and self.standby.is_level()
 
@@ -294,7 +303,10 @@ class Simulation:
                 self.vault.check_missing(ledger, restored)
                 self.vault.check_lease(self.history, restored.time)
         self.cluster.check_books(digest)
-        self.workload.told.check(*self.standby.check(ledger))
+        ledger, lost = self.standby.check(ledger)
+        self.workload.told.check(ledger, lost)
+        if self.workload.reader is not None:
+            self.workload.reader.check(ledger)
 
 
 @contextmanager

@@ -9,10 +9,23 @@ by clients.py.
 from collections import deque
 from collections.abc import Container, Sequence
 
-from raftpay.client import ClientError, NotCommitted, Outcomes, Rejected
-from raftpay.ledger import CreateTransferResult, Ledger, TransferRecord
-from raftpay.ledger.types import Transfer
+from msgspec.structs import replace
+
+from raftpay.client import ClientError, NotCommitted, Outcomes, Rejected, TransactionOutcome
+from raftpay.ledger import CreateTransferResult, Ledger, ResultClass, TransferRecord
+from raftpay.ledger.types import Transaction, Transfer, TransferFlag
 from raftpay.sim.trace import Trace
+
+_SPENT = CreateTransferResult.ID_ALREADY_FAILED
+
+
+def legs_of(transaction: Transaction) -> list[Transfer]:
+    """With the ids and flags that the ledger gives them."""
+    last = len(transaction.legs) - 1
+    return [
+        replace(leg, id=f"{transaction.id}/{index}", flags=leg.flags | (TransferFlag.LINKED if index < last else 0))
+        for index, leg in enumerate(transaction.legs)
+    ]
 
 
 class Told:
@@ -26,6 +39,10 @@ class Told:
         # The ids of each call with several transfers, by the first of them.
         self._lists: dict[str, list[str]] = {}
         self.latest_made: deque[str] = deque(maxlen=5)
+        # The first answer to each transaction, as a retry must give it.
+        self._answers: dict[str, TransactionOutcome] = {}
+        self.last_transaction: Transaction | None = None
+        self.last_refused: tuple[Transfer, CreateTransferResult] | None = None
         # Another cluster goes on without the latest payments, while this one still answers queries.
         self.is_torn = False
         # In all answers, nanoseconds since the epoch; 0 before the first.
@@ -45,8 +62,24 @@ class Told:
             self._note(transfer, outcome.is_ok, outcome.result.name)
             if outcome.is_ok:
                 self.latest_made.append(transfer.id)
+            elif len(transfers) == 1 and outcome.result.result_class is ResultClass.STATE and outcome.result != _SPENT:
+                self.last_refused = transfer, outcome.result
         self.latest_time = max(self.latest_time, outcomes[0].timestamp)
         self.first_time = self.first_time or self.latest_time
+
+    def by_outcome(self, transaction: Transaction, outcome: TransactionOutcome) -> None:
+        """A transaction has its result, perhaps not for the first time."""
+        for leg in legs_of(transaction):
+            self._note(leg, outcome.is_ok, outcome.result.name)
+        again = replace(outcome, result=CreateTransferResult.EXISTS)
+        if not outcome.is_ok:
+            again = replace(outcome, result=_SPENT, reason=outcome.reason or outcome.result)
+        self.check_retry(transaction, outcome, is_right=self._answers.setdefault(transaction.id, again) == again)
+        self.last_transaction = transaction
+
+    def check_retry(self, sent: object, outcome: object, *, is_right: bool) -> None:
+        if not is_right and not self.is_torn:
+            raise self._trace.violated("a retry gets the same answer", f"{sent} is now told {outcome}")
 
     def _note(self, transfer: Transfer, is_made: bool | None, words: str) -> None:
         self._is_made[transfer.id] = is_made
@@ -72,6 +105,13 @@ class Told:
                 raise self._trace.violated(
                     "what the payer was told last is true",
                     f"of {transfer} he was told {words!r}; the ledger has {found}",
+                )
+        told = {} if self.is_torn else self._answers
+        for (id_, outcome), record in zip(told.items(), ledger.lookup_transactions(list(told)), strict=True):
+            balances = {name: after.balance for name, after in (record.balances if record else {}).items()}
+            if balances != {name: after.balance for name, after in outcome.balances.items()}:
+                raise self._trace.violated(
+                    "what the payer was told last is true", f"of {id_} he was told {outcome}; the ledger has {record}"
                 )
         for ids in self._lists.values():
             times = [found.timestamp for found in ledger.lookup_transfers(ids) if found is not None]

@@ -11,9 +11,11 @@ from typing import Final
 
 from raftpay.ledger.types import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.sim.acts import Acts
+from raftpay.sim.applications import Applications
 from raftpay.sim.clients import Operation, Payer, Program
 from raftpay.sim.loop import Schedule
 from raftpay.sim.questions import Questions
+from raftpay.sim.readers import Reader
 from raftpay.sim.sockets import FAR_ADDRESS, Sockets
 from raftpay.sim.told import Told
 from raftpay.sim.trace import Trace
@@ -71,6 +73,8 @@ class Workload:
         self._accounts = [f"a{number}" for number in range(ACCOUNTS)]
         self._questions = Questions(rng, self._accounts, self.told)
         self._acts = acts
+        self._applications: Applications | None = None
+        self.reader: Reader | None = None
         self._programs = [
             Program(
                 f"127.0.0.2:{number}",
@@ -101,6 +105,17 @@ class Workload:
         self._programs.append(far)
         self._payers.append(Payer(far, _Lists(self, self._single)))
 
+    def add_applications(self, seed: int, sockets: Sockets, trace: Trace) -> None:
+        """In some runs, with a reader of changes."""
+        drawn = Applications(seed, self.told)
+        if drawn.are_used:
+            dice = random.Random(f"reader {seed}")
+            program = Program(
+                "127.0.0.2:9", self._programs[0].nodes, dice, sockets=sockets, told=self.told, trace=trace
+            )
+            self._applications, self.reader = drawn, Reader(program, trace)
+            self._programs.append(program)
+
     def start(self) -> None:
         first, *others = self._payers
 
@@ -112,12 +127,16 @@ class Workload:
         first.program.begin(open_and_live)
         for payer in others:
             self.schedule.after(self.rng.uniform(0.3, 1.0), payer.program.begin, payer.live)
+        if self.reader is not None:
+            self.reader.program.begin(self.reader.live)
         rng = self._restarts
         for _ in range(rng.choice(RESTARTS)):
             self.schedule.after(rng.uniform(1.0, self._spread_s), self._restart, rng.choice(self._programs))
 
     def _restart(self, program: Program) -> None:
         program.restart()
+        if self.reader is not None and self.reader.program is program:
+            program.begin(self.reader.live)
         for payer in self._payers:
             if payer.program is program:
                 program.begin(payer.live)
@@ -171,6 +190,8 @@ class Workload:
     def _draw(self) -> Operation:
         if (act := self._acts.draw()) is not None:
             return Operation(ask=act)
+        if self._applications is not None and (operation := self._applications.draw(self._single)) is not None:
+            return operation
         rng, choice = self.rng, self.rng.random()
         if choice < 0.20:
             return Operation(ask=self._questions.draw())

@@ -66,7 +66,7 @@ def test_payers_ask_every_question_about_the_books() -> None:
     for _ in range(300):
         asyncio.run(questions.draw()(Recorder()))
 
-    # Admins ask for the access list (acts.py).
+    # Admins ask for the access list (acts.py); applications.py and readers.py ask for the rest.
     assert asked | {"list_access", "changes", "lookup_transactions", "lookup_refusals"} == {
         name for name, operation in OPERATIONS.items() if operation.is_about_books
     }

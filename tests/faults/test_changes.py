@@ -1,0 +1,11 @@
+"""A short run of changes.py. `make faults` has the whole one, with sealed history."""
+
+import asyncio
+
+from tests.faults.changes import run
+
+
+def test_a_reader_rebuilds_every_account_while_leaders_are_killed(cluster):
+    kinds = asyncio.run(run(cluster, kills=2, rows=500))
+
+    assert len(kinds) == 12, kinds
