@@ -10,8 +10,10 @@ import pytest
 from packaging.version import Version
 
 import raftpay
-from raftpay import Client
+from raftpay import Account, AccountsQuery, Change, Client, Rejected, Transaction, Transfer, TransferQuery
+from raftpay.sim.mirror import Mirror
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, Release, finish
+from tests.releases.user import BULK
 
 CodeOf = Callable[[Release], Code]
 MakeNodes = Callable[..., Nodes]
@@ -213,9 +215,12 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
     old.run(standby.directory, ["must", f"restore --from {target}"])
     # Standbys are upgraded first: an old one may not be able to read what a new node backs up.
     standby.run(PRESENT)
-    payer = old.start(folder, ["pay_steadily"])
+    old.run(folder, ["pay_kinds", "early-"], ["pay_bulk"])
+    wait_sealed(nodes)
+    payer, seen = old.start(folder, ["pay_steadily"]), list[Change]()
     try:
         for name in nodes.names:
+            seen += try_new_features(nodes, seen, is_untouched=name == nodes.names[0])
             before = credited(nodes, "till")
             nodes.stop_node(name)
             nodes.run(PRESENT, name)
@@ -226,6 +231,7 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
             nodes.wait(lambda: credited(nodes, "till") > before or None, DEADLINE_S, "nobody pays", pause_s=0.2)  # noqa: B023 - called at once
     finally:
         (count,) = finish(payer)
+    use_new_features(nodes, seen)
     read = ["read_ledger", nodes.names]
     (stored,) = PRESENT.run(folder, read)
 
@@ -239,6 +245,43 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
     nodes.kill_all()
     PRESENT.run(folder, ["must", f"backup verify --all --from {target}"])
     assert PRESENT.run(restore(make_nodes, target).directory, read) == [stored]
+
+
+SALE = Transaction("sale", [Transfer("", "bank", "staff", 9)], metadata={"order": "17"})
+
+
+def try_new_features(nodes: Nodes, seen: list[Change], *, is_untouched: bool) -> list[Change]:
+    """While a node has the old release, each is refused by name, whoever leads. Returns some more events."""
+    with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
+        calls = [
+            lambda: client.create_transaction(SALE),
+            lambda: client.create_transfer(Transfer("tagged", "bank", "staff", 1, metadata={"order": "17"})),
+            lambda: client.create_account(Account("tagged", "EUR", metadata={"order": "17"})),
+            lambda: client.update_account("shop", {"tier": "gold"}),
+            lambda: client.changes_page("end"),
+        ]
+        for call in calls:
+            with pytest.raises(Rejected, match="upgrade all nodes") as refused:
+                call()
+            assert refused.value.code == "unsupported"
+        assert client.create_transfer(Transfer("early-refused", "bank", "shop", 1)).reason is None
+        return [] if is_untouched else client.changes_page(seen[-1].cursor if seen else "start").items
+
+
+def use_new_features(nodes: Nodes, seen: list[Change]) -> None:
+    """All nodes are upgraded: the old history streams as it did before the switch, and is searched."""
+    with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
+        assert client.create_transaction(SALE)
+        mirror = Mirror()
+        for change in client.changes(follow=False):
+            mirror.add(change)
+            assert change.sequence > len(seen) or change == seen[change.sequence - 1]
+        mirror.check(client.iter_accounts(AccountsQuery()))
+        assert mirror.sequence > BULK > len(seen) > 0
+        found = client.iter_transfers(TransferQuery(reference="invoice"))
+        assert [one.id for one in found if not one.target_id] == [f"{name}paid" for name in ("early-", *nodes.names)]
+        assert [one.id for one in client.iter_transfers(TransferQuery(metadata=SALE.metadata))] == ["sale/0"]
+        assert len(list(client.iter_accounts(AccountsQuery(reference="ü")))) == 6
 
 
 def wait_backed_up(nodes: Nodes) -> None:

@@ -1,0 +1,111 @@
+"""Transactions, metadata, searches and `raftpay tail` from the command line, against a real cluster."""
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftpay_cli.exits import ExitCode
+from tests.cli.test_ledger_commands import answer, open_account, raftpay, this_cluster  # noqa: F401  a fixture
+
+
+def events(*words):
+    done = raftpay("tail", "--json", "--no-follow", *words)
+    assert done.exit_code == ExitCode.OK, done.stderr
+    return [json.loads(line) for line in done.stdout.splitlines()]
+
+
+def test_a_transaction_is_made_once_found_by_its_metadata_and_reversed():
+    ann, shop, yen, bank = open_account(), open_account(), open_account("JPY"), open_account("JPY")
+    words = ["transaction", "create", "--id", "sale", "--leg", ann, shop, "9.50", "--leg", bank, yen, "120"]
+    words += ["--min", ann, "-10.00", "--metadata", "order=17=a"]
+
+    made, again = answer(*words), answer(*words)
+
+    assert (made["result"], again["result"], made["balances"]) == ("created", "exists", again["balances"])
+    assert [leg["amount"] for leg in made["legs"]] == [950, 120]
+    assert "-9.50 EUR" in raftpay("transaction", "show", "sale").stdout
+    assert "raftpay transaction show" in raftpay("transfer", "show", "sale").stderr
+    assert [one["id"] for one in answer("search", "--metadata", "order=17=a")["transfers"]] == ["sale/1", "sale/0"]
+    assert answer("transaction", "reverse", "sale", "--id", "undo")["balances"][shop]["debits_posted"] == 950
+    assert answer("transaction", "show", "undo")["reverses"] == "sale"
+
+
+def test_a_retry_is_told_why_it_was_refused():
+    poor, shop = open_account("EUR", "--no-overdraft"), open_account()
+    for words in (
+        ["transfer", poor, shop, "1.00", "--id", "poor-1"],
+        ["transaction", "create", "--id", "poor-2", "--leg", shop, poor, "0.50", "--leg", poor, shop, "1.00"],
+    ):
+        raftpay(*words)
+
+        again = raftpay("--json", *words)
+
+        assert (again.exit_code, json.loads(again.stdout)["reason"]) == (ExitCode.REFUSED, "exceeds_credits")
+        assert "refused with exceeds_credits" in again.stderr
+    assert "leg 1" in again.stderr
+
+
+def test_an_account_is_found_by_the_metadata_that_it_has_now():
+    def found(*words):
+        return [one["id"] for one in answer("account", "list", *words)["accounts"]]
+
+    name = open_account("EUR", "--metadata", "tier=gold", "--metadata", "crm=7", "--reference", "Ann")
+    assert found("--metadata", "tier=gold") == found("--reference", "Ann") == [name]
+
+    answer("account", "update", name, "--metadata", "tier=lead", "--remove", "crm")
+
+    assert (found("--metadata", "tier=gold"), found("--metadata", "tier=lead")) == ([], [name])
+    assert answer("account", "show", name)["metadata"] == {"tier": "lead"}
+
+
+@pytest.mark.parametrize(
+    ("line", "complaint"),
+    [
+        ('{"transfer": {"id": "t", "amount": 5}}', "expected id, debit_account, credit_account, amount_minor"),
+        ('{"transaction": {"legs": []}}', "has no id"),
+        ('{"transfer": {"id": "first"}}', "an earlier line has the id"),
+        ('{"transfer": {"id": "t", "amount_minor": 9.5}}', "amount_minor: Expected"),
+        ("[", "line 2"),
+    ],
+)
+def test_a_file_with_a_wrong_line_sends_nothing(line, complaint):
+    Path("in.jsonl").write_text('{"transfer": {"id": "first", "amount_minor": 1}}\n' + line)
+
+    done = raftpay("transaction", "load", "in.jsonl")
+
+    assert (done.exit_code, complaint in done.stderr) == (ExitCode.USAGE, True), done.stderr
+
+
+def test_tail_resumes_at_its_cursor_file():
+    ann, shop = open_account(), open_account()
+    assert events("--after", "end", "--cursor-file", "at") == []
+    answer("transfer", ann, shop, "2.00", "--pending", "--maker-only", "--id", "held", "--reference", "a\x1b[2J")
+    answer("account", "freeze", ann)
+    shown = raftpay("tail", "--no-follow", "--after", Path("at").read_text().strip())
+
+    held, frozen = events("--after", "start", "--cursor-file", "at")
+
+    assert (held["transfer"]["flags"], held["balances"][ann]["debits_pending"]) == (["pending", "maker_only"], 200)
+    assert (frozen["kind"], frozen["account_id"], frozen["by"]) == ("account.frozen", ann, "(local)")
+    assert f"held  {ann} -> {shop}  2.00 EUR  a\\x1b[2J" in shown.stdout
+    assert f"--after {frozen['cursor']}" in shown.stderr
+    assert events("--cursor-file", "at") == []
+
+
+def test_tail_waits_and_says_where_it_stopped():
+    open_account()
+    command = [sys.executable, "-m", "raftpay_cli", "tail", "--json", "--after", events()[-1]["cursor"]]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as tail:
+        try:
+            for _ in range(2):
+                name = open_account()
+                assert json.loads(tail.stdout.readline())["account_id"] == name
+        finally:
+            tail.send_signal(signal.SIGINT)
+
+        assert "To continue: --after" in tail.stderr.read()
+    assert tail.returncode == ExitCode.INTERRUPTED

@@ -1,0 +1,125 @@
+"""The events of a ledger under random commands: the same for every reader, whenever and however it reads."""
+
+from random import Random
+
+import pytest
+
+from raftpay.errors import Rejected
+from raftpay.ledger import (
+    Account,
+    AccountFlag,
+    AccountsQuery,
+    Act,
+    Command,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Ledger,
+    Operate,
+    OperatorAction,
+    Transaction,
+    Transfer,
+    TransferFlag,
+)
+from raftpay.ledger.slices import at_once
+from raftpay.ledger.window import WindowSizes
+from raftpay.operations import ChangesAfter
+from raftpay.service.tails import changes_after
+from raftpay.sim.mirror import Mirror
+from tests.ledger.random_commands import CommandMaker
+from tests.ledger.real import Real
+from tests.ledger.sealed_in_memory import SealedInMemory
+
+OLD, NEW = 3, 4
+ACCOUNTS = CreateAccounts([Account(name, "EUR") for name in ("a", "b", "shop:1")])
+
+
+def page(ledger, after="start", limit=1000, prefix=""):
+    return at_once(changes_after(ledger, ChangesAfter(after, limit), "7-", prefix))
+
+
+def read(ledger, after="start", limit=1000):
+    found = []
+    while True:
+        one = page(ledger, after, limit)
+        assert not (one.items and one.items[-1].is_linked)
+        found, after = found + one.items, one.cursor
+        if one.is_end:
+            return found
+
+
+def is_old(request):
+    events = getattr(request, "events", [])
+    return isinstance(request, CreateAccounts | CreateTransfers | Operate) and not any(one.metadata for one in events)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_live_reader_and_a_late_one_see_the_same_over_the_switch_and_sealing(seed):
+    dice, maker, first = Random(seed), CommandMaker(has_long_batches=False), seed % 2 * (2**32 - 20)
+    real, live = Real(WindowSizes(3, 7, first), sealed=SealedInMemory(first), version=OLD), []
+    for step in range(60):
+        real.version = OLD if step < seed * 5 else NEW
+        command = maker.command(dice) if step else maker.first_command()
+        requests = [one for one in command.requests if real.version == NEW or is_old(one)]
+        real.ledger.apply(Command(command.time, requests), version=real.version)
+        live += read(real.ledger, live[-1].cursor if live else "start", dice.choice((1, 5, 100)))
+        real.seal(1)
+        real.drop()
+        maker.time, maker.next_expiry = real.time, real.ledger.next_expiry
+        maker.created = [maker.sent[one.transfer.id] for one in live if one.transfer and one.transfer.id in maker.sent]
+        maker.pending = [one for one in maker.created if one.flags & TransferFlag.PENDING]
+    real.restore(b"".join(real.ledger.image().chunks()))
+
+    mirror = Mirror()
+    for change in live:
+        mirror.add(change)
+    mirror.check(real.ledger.list_accounts(AccountsQuery(limit=1000)).items)
+    assert real.sealed.segments
+    assert read(real.ledger) == live
+    assert page(real.ledger, "end").cursor == live[-1].cursor
+    for place in range(0, len(live), 7):
+        assert page(real.ledger, live[place].cursor, 2).items[:2] == live[place + 1 : place + 3]
+
+
+def test_an_old_account_imported_with_an_early_time_moves_no_event_that_was_read():
+    ledger = Ledger()
+    ledger.apply(Command(100, [ACCOUNTS]), version=OLD)
+    ledger.apply(Command(200, [CreateTransfers([Transfer("t", "a", "b", 1)])]), version=OLD)
+    early = read(ledger)
+    ledger.apply(Command(300, [CreateAccounts([Account("old", "EUR", flags=AccountFlag.IMPORTED, timestamp=150)])]), version=OLD)
+    assert read(ledger) == early
+    with pytest.raises(Rejected, match="upgrade") as refused:
+        page(ledger, "end")
+
+    ledger.apply(Command(400, [Act("eve", "freeze old", Operate(OperatorAction.FREEZE, "old"))]), version=OLD)
+
+    later = [(one.kind, one.account_id, one.by) for one in read(ledger, early[-1].cursor)]
+    assert (later[0], later[-1]) == (("account.opened", "old", ""), ("account.frozen", "old", "eve"))
+    assert refused.value.code == "unsupported"
+
+
+def test_a_page_has_a_whole_chain_and_a_token_only_its_part_of_a_transaction():
+    ledger = Ledger()
+    chain = [Transfer(f"t{n}", "a", "b", 1, flags=TransferFlag.LINKED if n < 299 else 0) for n in range(300)]
+    sale = Transaction("sale", [Transfer("", "a", "shop:1", 9), Transfer("", "a", "b", 1)])
+    ledger.apply(Command(1, [ACCOUNTS, CreateTransfers(chain), CreateTransactions([sale])]))
+
+    assert len(page(ledger, limit=4).items) == 303
+    _, leg, whole = page(ledger, prefix="shop:").items
+    assert (whole.transaction.legs, list(whole.balances)) == ([leg.transfer], ["shop:1"])
+
+
+def test_a_reader_begins_at_a_time(monkeypatch):
+    monkeypatch.setattr("raftpay.ledger.changes.EVENTS_PER_PAGE_MAX", 4)
+    ledger = Ledger()
+    ledger.apply(Command(1, [ACCOUNTS]), version=OLD)
+    for time in range(100, 2000, 100):
+        version = OLD if time < 1000 else NEW
+        ledger.apply(Command(time, [CreateTransfers([Transfer(f"t{time}", "a", "b", 1)])]), version=version)
+        ledger.apply(Command(time + 20, [CreateAccounts([Account(f"n{time}", "EUR")])]), version=version)
+        ledger.apply(Command(time + 40, [Operate(OperatorAction.UNFREEZE, "a")]), version=version)
+    whole = read(ledger)
+
+    for time in range(0, 2100, 30):
+        assert read(ledger, f"@{time}") == [change for change in whole if change.time >= time], time
+    assert page(ledger, "@1900").items, "without reading all that is before it"
