@@ -18,6 +18,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client, record_value
 from raftpay_cli.metadata import words_of
 from raftpay_cli.output import json_text, moment, say
+from raftpay_cli.periods import nanoseconds
 from raftpay_cli.settings import Settings
 from raftpay_cli.streams import printable, problem_with
 
@@ -30,6 +31,7 @@ _WAIT_S: Final = 60.0
     metavar="CURSOR|start|end",
     help="Begin after this cursor, with the ledger's first event, or now.  [default: end; with --no-follow, start]",
 )
+@click.option("--from", "begin", metavar="DATE", help="Begin at this day or instant instead: 2026-01-01T09:00+01:00.")
 @click.option(
     "--cursor-file",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -38,7 +40,7 @@ _WAIT_S: Final = 60.0
 )
 @click.option("--no-follow", is_flag=True, help="Stop at the end instead of waiting for more.")
 @pass_settings
-def tail(settings: Settings, after: str | None, cursor_file: Path | None, no_follow: bool) -> int:
+def tail(settings: Settings, after: str | None, begin: str | None, cursor_file: Path | None, no_follow: bool) -> int:
     """Print the ledger's events in order, one a line, and wait for more.
 
     It continues over failovers and outages, and says on stderr where it stopped. With --json each line is a JSON
@@ -50,6 +52,9 @@ def tail(settings: Settings, after: str | None, cursor_file: Path | None, no_fol
 
     After a crash, the last lines before the saved cursor may be printed again: skip them by their sequence number.
     """
+    if after is not None and begin is not None:
+        raise click.UsageError("--after and --from cannot be combined")
+    after = after if begin is None else f"@{nanoseconds(begin)}"
     cursor = _saved(cursor_file) or (("start" if no_follow else "end") if after is None else after)
     with open_client(settings, follows_switch=True) as client:
         try:

@@ -2,7 +2,8 @@
 
 For each segment in order it checks the link to the one before, the rows against the digest, and recomputes everything
 that follows from earlier rows: the balances after each row, what a target was, that transfers stay within one currency,
-that no id occurs twice. It only reads, so the node may be running.
+that no id occurs twice, that transactions are whole and metadata is readable.
+It only reads, so the node may be running.
 """
 
 import hashlib
@@ -29,8 +30,9 @@ from raftpay.archive.keys import Fingerprints, Hasher, Kind, Packed
 from raftpay.archive.parquet import Store
 from raftpay.archive.shelf import Shelf
 from raftpay.errors import CorruptionError
+from raftpay.ledger.metadata import pairs_of, text_of
 from raftpay.ledger.sealed import BalanceColumns
-from raftpay.ledger.transfers import REVERSAL, TARGETED
+from raftpay.ledger.transfers import NOTE, REVERSAL, TARGETED
 from raftpay.storage.disk import Disk
 from raftpay.storage.files import read_parts
 
@@ -164,6 +166,8 @@ def _problems(history: _History, segment: SegmentColumns) -> Iterator[str]:
         return
     yield from _currency_problems(history, numbers)
     yield from _target_problems(history, transfers)
+    yield from _transaction_problems(transfers)
+    yield from _metadata_problems(segment)
     yield from _balance_problems(history, segment, count)
     yield from _id_problems(history, segment)
 
@@ -192,6 +196,31 @@ def _target_problems(history: _History, transfers: Columns) -> Iterator[str]:
     wrong |= np.where(is_reversal, debits, credits) != transfers.numbers["credit"][rows]
     if wrong.any():
         yield f"{int(wrong.sum())} rows do not match the transfer that they settle or reverse"
+
+
+def _transaction_problems(transfers: Columns) -> Iterator[str]:
+    """Checks that each note of a transaction follows its legs, and that there are no others. No cut divides them."""
+    ids, named = transfers.texts["id"], list(transfers.texts.get("transaction_id", ()))
+    expected = [""] * len(named)
+    for place in np.flatnonzero(transfers.numbers["flags"] == NOTE).tolist():
+        first = int(transfers.numbers["link"][place]) - transfers.first
+        if ids[place] and not 0 <= first < place:
+            yield f"the transaction {ids[place]} has no legs before it"
+        elif ids[place]:
+            expected[first:place] = [ids[place]] * (place - first)
+    if named != expected:
+        yield "some rows name another transaction than the one that they are legs of"
+
+
+def _metadata_problems(segment: SegmentColumns) -> Iterator[str]:
+    """Searches and retries compare metadata as text, so it must have its one form."""
+    for table in (segment.transfers, segment.tables[ACCOUNTS.name]):
+        try:
+            is_right = all(text_of(pairs_of(text)) == text for text in set(table.texts.get("metadata", ())))
+        except ValueError:
+            is_right = False
+        if not is_right:
+            yield f"some metadata of the {table.table.name} is not a JSON object of strings, sorted by key"
 
 
 def _picked(parts: Sequence[Numbers], rows: Ints) -> Ints:

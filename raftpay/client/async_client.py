@@ -356,7 +356,8 @@ class AsyncClient:
     ) -> AsyncIterator[Change]:
         """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails.
 
-        after: the `cursor` of the last event that you have handled, "start", or "end" (as of the first iteration).
+        after: the `cursor` of the last event that you have handled; "start"; "end" (as of the first iteration); or
+            f"@{time_ns}", to begin with the first event of that time or later.
         follow: pass False to stop at the end. limit: events per request.
 
         Raises CursorLost after a restore, and NotCommitted if no node answers within the deadline: call it again with
@@ -367,7 +368,7 @@ class AsyncClient:
     async def changes_page(
         self, after: str = "start", *, wait_s: float = 0.0, limit: int = PAGE_EVENTS, **how: Unpack[How]
     ) -> ChangePage:
-        """Return the next events after a cursor, "start" or "end". Raises like `changes`.
+        """Return the next events after a cursor. Arguments and errors are those of `changes`.
 
         wait_s: if there are none yet, wait up to this long for one, in addition to the deadline.
         """

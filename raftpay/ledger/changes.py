@@ -7,6 +7,7 @@ was there: one that names it or a later account, or one that is younger if the a
 command can change that. Those that no row proves come at the switch to version 4.
 """
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
 from typing import Final, NamedTuple
@@ -23,7 +24,7 @@ from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import BalancedRow
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOID
-from raftpay.ledger.types import ACTS, LOCAL_CALLER, AccountFlag, TransferFlag
+from raftpay.ledger.types import ACTS, LOCAL_CALLER, TIME_MAX, AccountFlag, TransferFlag
 
 # The work of a slice, and of a page of which its reader may see little.
 EVENTS_PER_SLICE: Final = 128
@@ -99,7 +100,19 @@ class Changes:
 
     @property
     def end(self) -> Position | None:
-        return self.extent
+        """After the last event. None if that is not known, because old accounts may lack a place yet."""
+        return self.extent if self._switch is not None or not self._books.accounts else None
+
+    def before(self, time: int) -> Slices[Position]:
+        """A position shortly before the events of this time; the start if that is in the old history."""
+        row, _ = yield from self._history.rows_between(time, TIME_MAX)
+        if row > self.start.row:
+            # Notes and acts are dated like the row before them, and may be younger.
+            (last,) = yield from self._history.balanced_rows(row - 1, row)
+            row, _ = yield from self._history.rows_between(last.movement.timestamp, TIME_MAX)
+        if self._switch is None or row <= self._switch.row:
+            return self.start
+        return Position(row, bisect_left(self._books.accounts.first_rows, row, self._switch.account))
 
     def has(self, position: Position) -> bool:
         return self.start.row <= position.row <= self.extent.row and position.account <= self.extent.account
@@ -107,8 +120,11 @@ class Changes:
     def is_end(self, position: Position) -> bool:
         return position.row == self.extent.row and not self._is_account_next(position, ())
 
-    def page(self, at: Position, *, limit: int, timeline: str, prefix: str = "") -> Slices[ChangePage]:
-        """The events from this position on. timeline: what cursors begin with. prefix: of the accounts to show."""
+    def page(self, at: Position, *, limit: int, timeline: str, prefix: str = "", since: int = 0) -> Slices[ChangePage]:
+        """The events from this position on. timeline: what cursors begin with. prefix: of the accounts to show.
+
+        since: skip those before the first one of this time. While there is none, the page's cursor ends with it.
+        """
         page = _Page(self, at, timeline=timeline, prefix=prefix)
         chains: deque[list[BalancedRow]] = deque()
         holds: dict[int, Movement] = {}
@@ -123,7 +139,11 @@ class Changes:
                 yield from page.add_accounts()
             else:
                 yield from page.add_rows(chains.popleft(), holds)
-        return ChangePage(page.items, page.cursor, self.is_end(page.at))
+            if since and page.items and page.items[-1].time >= since:
+                since = 0
+            elif since:
+                page.items.clear()
+        return ChangePage(page.items, f"{page.cursor}@{since}" if since else page.cursor, self.is_end(page.at))
 
     def _chains(self, first: int, count: int) -> Slices[deque[list[BalancedRow]]]:
         """Some rows from this one on, as whole chains. Most chains are a single row."""
@@ -152,9 +172,11 @@ class Changes:
         accounts, account = self._books.accounts, at.account
         if account == len(accounts):
             return False
-        if accounts.callers[account]:
+        if self._switch is not None and at.row >= self._switch.row:
             return accounts.first_rows[account] <= at.row
-        if not chain or (account and accounts.flags[account - 1] & _LINKED):
+        if self._switch is not None and account >= self._switch.account:
+            return False
+        if account and accounts.flags[account - 1] & _LINKED:
             return True
         is_dated = not accounts.flags[account] & _IMPORTED_ACCOUNT and not accounts.ids[account].startswith(OWN)
         for row in chain:
@@ -178,7 +200,7 @@ class _Page:
     def __init__(self, changes: Changes, at: Position, *, timeline: str, prefix: str) -> None:
         self._accounts, self._history, self._queries = changes._books.accounts, changes._history, changes._queries
         self._first_row, self._timeline, self._prefix = changes.start.row, timeline, prefix
-        self._switch = changes._switch
+        self._changes = changes
         self.at, self.size = at, 0
         self.items: list[Change] = []
 
@@ -312,7 +334,8 @@ class _Page:
         act = RecordedAct.of(row.id, row.reference)
         change = Change(self._sequence, self.cursor, "admin.acted", act.time, act.by, act=act.what)
         # Since the switch, a note has said the same.
-        if not act.account_id or (self._switch is not None and row.row >= self._switch.row):
+        switch = self._changes._switch
+        if not act.account_id or (switch is not None and row.row >= switch.row):
             return None if self._prefix else change
         verb, account_id, *limit = act.what.split(" ")
         if not is_shown(account_id, self._prefix):

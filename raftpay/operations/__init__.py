@@ -142,7 +142,7 @@ class BalanceAt(Question, frozen=True):
 
 
 class ChangesAfter(Question, frozen=True):
-    """after: a cursor, "start" or "end". wait_s: how long the node may wait for an event if there is none yet."""
+    """after: a cursor, "start", "end" or "@NANOSECONDS". wait_s: how long the node may wait if there is no event."""
 
     after: str = "start"
     limit: Annotated[int, Meta(ge=1, le=QUERY_LIMIT_MAX)] = 1000
@@ -469,7 +469,10 @@ class Operations:
         OfAccounts, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation."
     )
     changes = Operation(
-        ChangesAfter, ChangePage, Role.READER, "The events after a cursor, `start` or `end`. Waits up to 10 s for one."
+        ChangesAfter,
+        ChangePage,
+        Role.READER,
+        "The events after a cursor, `start`, `end` or `@NANOSECONDS`. Waits up to 10 s.",
     )
     trial_balance = Operation(
         Question, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."

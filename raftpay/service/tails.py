@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import CursorLost, NotCommitted, Rejected
-from raftpay.ledger import ChangePage, Ledger
+from raftpay.ledger import TIME_MAX, ChangePage, Ledger
 from raftpay.ledger.changes import Position
 from raftpay.ledger.slices import Slices
 from raftpay.operations import ChangesAfter
@@ -22,7 +22,9 @@ from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call
 
-_CURSOR: Final = re.compile(r"([0-9a-f]{1,16}-)([0-9]{1,19})-([0-9]{1,19})")
+_CURSOR: Final = re.compile(
+    r"((?P<timeline>[0-9a-f]{1,16}-)(?P<row>[0-9]{1,19})-(?P<account>[0-9]{1,19}))?(@(?P<time>[0-9]{1,19}))?"
+)
 
 
 def timeline_of(epoch: Epoch, founding_id: int) -> str:
@@ -38,24 +40,39 @@ def _position(ledger: Ledger, after: str, timeline: str) -> Position | None:
     if after in ("start", "end"):
         return ledger.changes.start if after == "start" else ledger.changes.end
     found = _CURSOR.fullmatch(after)
-    if found is None or found[1] != timeline:
+    if found is None or found["timeline"] != timeline:
         return None
-    position = Position(int(found[2]), int(found[3]))
+    position = Position(int(found["row"]), int(found["account"]))
     return position if ledger.changes.has(position) else None
 
 
 def changes_after(ledger: Ledger, asked: ChangesAfter, timeline: str, prefix: str = "") -> Slices[ChangePage]:
     """The answer. prefix: of the caller's accounts. Raises Rejected, or NotCommitted if another node may know."""
-    position, after = _position(ledger, asked.after, timeline), asked.after[:80]
+    after, found = asked.after[:80], _CURSOR.fullmatch(asked.after)
+    since = min(int(found["time"] or 0), TIME_MAX) if found else 0
+    if found and after.startswith("@"):
+        position: Position | None = yield from ledger.changes.before(since)
+    else:
+        position = _position(ledger, asked.after, timeline)
     if position is not None:
-        return ledger.changes.page(position, limit=asked.limit, timeline=timeline, prefix=prefix)
-    if not _CURSOR.fullmatch(after):
-        raise Rejected(f"after: found {after!r}, expected the cursor of a change, 'start' or 'end'", field="after")
+        return (
+            yield from ledger.changes.page(position, limit=asked.limit, timeline=timeline, prefix=prefix, since=since)
+        )
+    if after == "end":
+        raise Rejected(
+            "the end of the events is not known while a node has an older release: upgrade all nodes, then wait ten "
+            "seconds. Until then, read from the start",
+            code="unsupported",
+        )
+    if not found or not after:
+        raise Rejected(
+            f"after: found {after!r}, expected the cursor of a change, 'start', 'end' or '@NANOSECONDS'", field="after"
+        )
     if asked.read == "local" and (after.startswith(timeline) or not ledger.time):
         raise NotCommitted(f"this node has not come as far as {after} yet; ask another one")
     raise CursorLost(
         f"after: {after!r} belongs to another ledger, or to this one before it was restored, so events that you have "
-        "read may be gone. Read again from the start, and compare that with what you have"
+        "read may be gone. Read again from the start, or from a time before the loss, and compare with what you have"
     )
 
 

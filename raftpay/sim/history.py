@@ -26,6 +26,7 @@ from typing import Any
 
 import msgspec
 
+from raftpay.errors import ClientError
 from raftpay.fronts.rpc_calls import Begin, RpcCall
 from raftpay.ledger import Ledger
 from raftpay.ledger.slices import at_once
@@ -319,7 +320,7 @@ class _Audit:
         for question, spanning in self._spanning.items():
             if (question.since or 0) <= self.ledger.time and not spanning.is_explained:
                 # The cursor of a waiting reader may be of a later state.
-                with suppress(ValueError):
+                with suppress(ValueError, ClientError):
                     spanning.compare(self.ledger, _ask_again(self.ledger, question, self.lineage))
         while self._questions and is_due(self._questions[-1]):
             question = self._questions.pop()

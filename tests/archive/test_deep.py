@@ -15,6 +15,7 @@ from raftpay.archive import chain
 from raftpay.archive.archive import Archive
 from raftpay.archive.columns import BALANCES, SegmentColumns, segment_of
 from raftpay.archive.deep import check_archive
+from raftpay.ledger import Account, Command, CreateAccounts, CreateTransactions, Ledger, Transaction, Transfer
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.files import read_whole
@@ -199,3 +200,18 @@ def test_rows_that_are_not_sealed_yet_are_checked_behind_those_that_are() -> Non
     assert [finding.is_sealed for finding in good] == [True, True, False]
     assert [finding.problems for finding in good] == [[], [], []]
     assert bad[2].problems
+
+
+@pytest.mark.parametrize(
+    ("column", "text", "said"), [("transaction_id", "other", "another transaction"), ("metadata", '{"k": 1}', "JSON")]
+)
+def test_a_transaction_that_lost_a_leg_and_unreadable_metadata_are_said(column: str, text: str, said: str) -> None:
+    ledger, legs = Ledger(), [Transfer("", "a", "b", 1)] * 2
+    accounts = CreateAccounts([Account(name, "EUR", metadata={"k": name}) for name in "ab"])
+    ledger.apply(Command(1, [accounts, CreateTransactions([Transaction("x", legs, metadata={"k": "v"})])]))
+    right, wrong = (segment_of(ledger.open_segment().rows()) for _ in range(2))
+    wrong.transfers.texts[column] = [text, *list(right.transfers.texts[column])[1:]]
+
+    good, bad = (next(check_archive(SimDisk(), CLUSTER, STORE, unsealed=lambda _, s=s: [s])) for s in (right, wrong))
+
+    assert (good.problems, [said in problem for problem in bad.problems]) == ([], [True])

@@ -86,7 +86,9 @@ def test_an_old_account_imported_with_an_early_time_moves_no_event_that_was_read
     ledger.apply(Command(100, [ACCOUNTS]), version=OLD)
     ledger.apply(Command(200, [CreateTransfers([Transfer("t", "a", "b", 1)])]), version=OLD)
     early = read(ledger)
-    ledger.apply(Command(300, [CreateAccounts([Account("old", "EUR", flags=AccountFlag.IMPORTED, timestamp=150)])]), version=OLD)
+    ledger.apply(
+        Command(300, [CreateAccounts([Account("old", "EUR", flags=AccountFlag.IMPORTED, timestamp=150)])]), version=OLD
+    )
     assert read(ledger) == early
     with pytest.raises(Rejected, match="upgrade") as refused:
         page(ledger, "end")
