@@ -106,10 +106,16 @@ class Tail:
             await asyncio.sleep(min(asked.wait_s, self._end[1] - self._loop.time()))
         effort = Effort(Operations.changes.name, Kind.QUESTION, self._router, wants_leader=False, aimed=address)
         effort.address = first = address or self._choose() or effort.address
-        effort.wait_s = asked.wait_s
+        end_s = self._loop.time() + asked.wait_s
+
+        def params() -> ChangesAfter:
+            """A node that takes over waits only for the rest of the time."""
+            effort.wait_s = max(0.0, min(asked.wait_s, end_s - self._loop.time()))
+            return replace(asked, wait_s=effort.wait_s)
+
         try:
             async with asyncio.timeout(deadline_s + asked.wait_s):
-                response = await carry(self._connections, effort, lambda: asked)
+                response = await carry(self._connections, effort, params)
             page = decode_value(Operations.changes.reply_decoder, response.result)
         except TimeoutError:
             return effort.out_of_time(deadline_s)

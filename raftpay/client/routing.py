@@ -214,6 +214,8 @@ class Effort:
         self.is_rejected = False
         # Asked since the last pause.
         self._tried: set[str] = set()
+        # Some node has understood the request, though it could not answer.
+        self._is_known = False
         self._attempts = 0
         self._pauses = 0
         # Every node has said that it does not lead, or was unreachable, and the next round has not begun.
@@ -281,8 +283,10 @@ class Effort:
             self._problem = f"{self.address}: {error.code}: {message}"
         if error.code == "not_leader":
             self.router.name_leader(error.leader, by=self.address)
-        if _is_too_new(error) and self._kind is Kind.QUESTION and not self.is_aimed and not self._pauses:
-            # During an upgrade another node may know it: ask each of them once.
+        if not _is_too_new(error):
+            self._is_known = True
+        elif self._kind is Kind.QUESTION and not self.is_aimed and (self._is_known or not self._pauses):
+            # During an upgrade another node may know it: ask each once, and wait for one that does.
             return self._elsewhere()
         if then is _Then.NEVER:
             told, is_restored = f"{self.method}: {error.code}: {message}", error.code == "restored"
@@ -299,7 +303,7 @@ class Effort:
 
     def _rejection(self, told: str, error: RpcError) -> Rejected:
         if _is_too_new(error):
-            told = f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({told})"
+            told = f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({told.split(';')[0]})"
             return Rejected(told, code="unsupported")
         # As the caller knows it.
         field = re.sub("^events", self.method.removeprefix("create_"), error.field)

@@ -418,3 +418,17 @@ def test_while_no_node_leads_one_call_asks_on_and_the_others_follow_it(monkeypat
             assert await asyncio.gather(*calls) == [None] * 20
 
     run(test)
+
+
+def test_a_new_query_waits_for_the_one_node_that_knows_it() -> None:
+    async def test() -> None:
+        async with peers(2) as (old, new), AsyncClient([old.address, new.address]) as client:
+            old.usual = new.usual = refuse("method_not_found")
+            with pytest.raises(Rejected, match="upgrade all nodes") as refused:
+                await client.lookup_transactions(["x"])
+            assert refused.value.code == "unsupported"
+            new.script += [refuse("unavailable")] * 3 + [answer_with([None])]
+
+            assert await client.lookup_transactions(["x"]) == [None]
+
+    asyncio.run(test())

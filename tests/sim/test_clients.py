@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 
 import pytest
 
-from raftpay import CreateTransferResult, NotCommitted, Page, Transfer
+from raftpay import CreateTransferResult, NotCommitted, Page, Transaction, TransactionOutcome, Transfer
 from raftpay.client import Outcomes
 from raftpay.client.answers import TRANSFER_RESULTS
 from raftpay.client.doubts import Doubts
@@ -70,3 +70,18 @@ def test_payers_ask_every_question_about_the_books() -> None:
     assert asked | {"list_access", "changes", "lookup_transactions", "lookup_refusals"} == {
         name for name, operation in OPERATIONS.items() if operation.is_about_books
     }
+
+
+def test_an_event_that_a_reader_is_not_given_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftpay.sim.applications.SHARE", 1.0)
+    monkeypatch.setattr("raftpay.ledger.changes._Page._transaction", lambda *_: iter(()))
+
+    assert first_failure(range(3), Plan(0, kinds=())).violation == "the events are those of the log"
+
+
+def test_a_retry_that_is_told_other_balances_is_found() -> None:
+    told, sale = Told(Trace(lambda: 0.0)), Transaction("sale", [PAYMENT])
+    told.by_outcome(sale, TransactionOutcome(CreateTransferResult.CREATED, 1))
+
+    with pytest.raises(ViolationError, match="a retry gets the same answer"):
+        told.by_outcome(sale, TransactionOutcome(CreateTransferResult.EXISTS, 1, balances={"a": None}))
