@@ -303,7 +303,9 @@ class Effort:
 
     def _rejection(self, told: str, error: RpcError) -> Rejected:
         if _is_too_new(error):
-            told = f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({told.split(';')[0]})"
+            told = (
+                f"{self.address} runs a release that lacks this feature: upgrade all nodes first ({told.split(';')[0]})"
+            )
             return Rejected(told, code="unsupported")
         # As the caller knows it.
         field = re.sub("^events", self.method.removeprefix("create_"), error.field)
