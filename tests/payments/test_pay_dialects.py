@@ -195,6 +195,14 @@ def test_what_is_in_doubt_is_refused_with_its_cause(data, cause):
     assert cause in str(error.value)
 
 
+def test_subtotals_and_totals_by_currency_are_checked():
+    lines = "a,b,1.00,EUR,\nSubtotal,,1.00,,\na,b,2.00,EUR,\na,b,4.00,USD,\nSubtotal,,6.00,,\nTotal,,3.00,EUR,\n"
+
+    assert len(payments(HEADER + lines + "Total USD,,4.00,,\n")) == 3
+    with pytest.raises(ConfigError, match="line 8: the total is 7"):
+        payments(HEADER + lines + "Total USD,,7.00,,\n")
+
+
 def test_a_mistyped_first_line_is_not_taken_for_a_header():
     with pytest.raises(ConfigError, match="'5O' is not an amount"):
         payments("a;b;5O;EUR\na;c;5;EUR\n", map={name: place for place, name in enumerate(CELLS[:4], 1)})

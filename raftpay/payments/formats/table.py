@@ -7,7 +7,6 @@ Whatever could change an amount or lose a payment makes the line malformed, or r
 import copy as copying
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from decimal import Decimal
 from itertools import dropwhile
 from typing import Final
 
@@ -20,6 +19,7 @@ from raftpay.payments.formats.headers import key
 from raftpay.payments.formats.records import Record, Text
 from raftpay.payments.formats.source import Source
 from raftpay.payments.formats.survey import Survey
+from raftpay.payments.formats.totals import check_totals
 from raftpay.payments.forms import Form, LineError, is_metadata_column, malformed
 from raftpay.payments.ids import digest
 from raftpay.payments.kept import Copy
@@ -71,7 +71,8 @@ class Table(Source):
         self._check_titles()
         self._check_end()
         self._check_units()
-        self.understood = [*self._described(), *self._checked_totals()]
+        totals = check_totals(str(options.path), columns, survey, self._amounts, self._rows())
+        self.understood = [*self._described(), *totals]
 
     @property
     def _is_yuan(self) -> bool:
@@ -284,54 +285,6 @@ class Table(Source):
             raise ConfigError(
                 f"{self.options.path} has Stripe's columns and only whole amounts, which may be cents. If they are: "
                 f"--map {MINOR}={name}. If 12 means 12.00: --map amount={name}"
-            )
-
-    def _checked_totals(self) -> list[str]:
-        """Raises ConfigError if a totals row is neither the sum of all lines above it, nor of those since the last."""
-        totals = {line: cell for line, cell in self._survey.aside.items() if cell is not None}
-        if not totals:
-            return []
-        columns, is_complete = self._columns, True
-        # By currency, and under "" for all.
-        overall: dict[str, Decimal] = {}
-        section: dict[str, Decimal] = {}
-        for line, cells, _, _ in self._rows():
-            fields = {name: cells[place] for name, place in columns.places.items() if place < len(cells)}
-            currency = written.currency_code(fields.get("currency") or columns.values.get("currency", ""))
-            if line in totals:
-                named = [each for each in re.findall(r"\b[A-Z]{3}\b", " ".join(cells).upper()) if each in overall]
-                unit = named[0] if named else ""
-                self._check_total(
-                    line, totals[line], overall.get(unit, Decimal()), section.pop(unit, None), is_complete
-                )
-            elif line not in self._survey.aside:
-                value = self._value(fields.get(columns.amount, ""), currency)
-                is_complete &= value is not None or (
-                    columns.amount == "overdraft_limit" and not fields.get(columns.amount)
-                )
-                for sums in (overall, section):
-                    for unit in {"", currency}:
-                        sums[unit] = sums.get(unit, Decimal()) + (value or 0)
-        return [f"the total in line {', '.join(map(str, list(totals)[:5]))} agrees"] if is_complete else []
-
-    def _value(self, cell: str, currency: str) -> Decimal | None:
-        found = written.split(cell)
-        try:
-            return None if found is None else Decimal(found.readings[self._amounts.mark_of(cell, found, currency)])
-        except money.AmountError:
-            return None
-
-    def _check_total(self, line: int, cell: str, overall: Decimal, section: Decimal | None, is_complete: bool) -> None:
-        found = written.split(cell)
-        assert found is not None
-        mark = "." if type(cell) is not str else self._amounts.mark
-        said = [found.readings[mark]] if mark in found.readings else found.readings.values()
-        # A sum that a program made of floats has noise in its last digits.
-        sums = [each for each in (overall, section) if each is not None]
-        if is_complete and not any(abs(Decimal(one) - each) <= each / 10**15 for one in said for each in sums):
-            raise ConfigError(
-                f"{self.options.path}, line {line}: the total is {cell.strip()}, but the lines above it add up to "
-                f"{overall}. Nothing was sent. A line may be missing or altered: correct it, or the total"
             )
 
     def _described(self) -> Iterator[str]:
