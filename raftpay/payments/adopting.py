@@ -32,7 +32,6 @@ class _Line(NamedTuple):
     number: int
     payment: Transfer
     id: str
-    is_derived: bool
 
 
 @dataclass(slots=True)
@@ -97,7 +96,12 @@ class Adoption:
     async def find(self, read: Read) -> Trace | None:
         """What the old release did with the file; None if it paid none of its lines."""
         for name in self._names:
-            async for _, found in self._look_up(line for line in self._lines(read, name) if line.is_derived):
+            ids = DerivedIds(name)
+            events = (event for batch in read() for event in batch.events if isinstance(event, Transfer))
+            derived = map(ids.id_of, (each for each in events if not each.id) if self._has_ids else events)
+            while some := list(islice(derived, ASKED_AT_A_TIME)):
+                with before_payments():
+                    found = await self._client.lookup_transfers(some)
                 if any(found):
                     return await self._trace(read, name)
         return Trace(self._names[0]) if self._options.is_lenient else None
@@ -181,4 +185,4 @@ class Adoption:
             for number, payment in zip(batch.lines, batch.events, strict=True):
                 assert isinstance(payment, Transfer)
                 given = payment.id if self._has_ids else ""
-                yield _Line(batch.number, number, payment, given or ids.id_of(payment), not given)
+                yield _Line(batch.number, number, payment, given or ids.id_of(payment))

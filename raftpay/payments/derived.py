@@ -70,7 +70,9 @@ class _Repetitions:
     def count(self, key: int) -> int:
         """How often the key was given before this time."""
         key = key or 1
-        slot = self._slot_of(key)
+        slot = key & (len(self._slots) - 1)
+        if self._slots[slot]:
+            slot = self._slot_of(key)
         if self._slots[slot]:
             self._again[key] = repetition = self._again.get(key, 0) + 1
             return repetition

@@ -65,21 +65,24 @@ class Marks:
     """
 
     def __init__(self) -> None:
-        self._smallest: list[int] = []
+        self._smallest: list[bytes] = []
+        self._empty = blake2b(digest_size=_MARK_BYTES)
 
     def see(self, content: bytes) -> None:
         """content: of a payment, see `content_of`."""
-        number = int.from_bytes(blake2b(content, digest_size=_MARK_BYTES).digest())
+        hasher = self._empty.copy()
+        hasher.update(content)
+        mark = hasher.digest()
         smallest = self._smallest
-        if len(smallest) == MARKS_MAX and number >= smallest[-1]:
+        if len(smallest) == MARKS_MAX and mark >= smallest[-1]:
             return
-        place = bisect_left(smallest, number)
-        if smallest[place : place + 1] != [number]:
-            smallest.insert(place, number)
+        place = bisect_left(smallest, mark)
+        if smallest[place : place + 1] != [mark]:
+            smallest.insert(place, mark)
             del smallest[MARKS_MAX:]
 
     def __iter__(self) -> Iterator[str]:
-        return (f"{number:0{2 * _MARK_BYTES}x}" for number in self._smallest)
+        return (mark.hex() for mark in self._smallest)
 
 
 class Earlier:

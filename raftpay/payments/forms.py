@@ -54,6 +54,7 @@ ACCOUNT_FLAGS: Final = {
     if flag.name
 }
 
+_AMOUNT_INVALID: Final = CreateTransferResult.AMOUNT_INVALID
 # By number: the numbers are contiguous from 0.
 _TRANSFER_RESULTS: Final = tuple(CreateTransferResult)
 _ACCOUNT_RESULTS: Final = tuple(CreateAccountResult)
@@ -192,10 +193,12 @@ class PaymentForm:
         if debit_account == credit_account:
             refuse(invalid.ACCOUNTS_MUST_BE_DIFFERENT, f"debit_account and credit_account are both {debit_account!r}")
         currency = read_currency(fields["currency"], self.own_currencies)
-        amount = read_amount(fields["amount"], currency, self.exponents, invalid.AMOUNT_INVALID)
+        amount = read_amount(fields["amount"], currency, self.exponents, _AMOUNT_INVALID)
         flags, timeout_s = _pending(fields) if fields.get("pending") or fields.get("timeout_s") else (0, 0)
         code = read_code(fields["code"], invalid.CODE_INVALID) if "code" in fields else 0
-        reference = check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID)
+        reference = fields.get("reference", "")
+        if len(reference) > REFERENCE_LENGTH_MAX:
+            check_reference(reference, invalid.REFERENCE_INVALID)
         payment = Transfer(
             id=payment_id,
             debit_account=debit_account,

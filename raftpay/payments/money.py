@@ -45,6 +45,8 @@ _WITHOUT_EXPONENT: Final = frozenset(
 )
 
 _PLAIN: Final = re.compile(r"([0-9]+)(?:\.([0-9]+))?", re.ASCII)
+# The most frequent form, and too short to overflow.
+_CENTS: Final = re.compile(r"[0-9]{1,16}\.[0-9][0-9]").fullmatch
 
 
 class AmountError(ConfigError):
@@ -77,7 +79,9 @@ def parse(text: str, currency: str, *, exponent: int | None = None) -> int:
     exponent: the number of decimals of a unit of one's own.
     Raises AmountError for anything else: signs, separators, rounding, spaces, or more than 2^63-1 minor units.
     """
-    places = exponent_of(currency) if exponent is None else exponent
+    places = EXPONENTS.get(currency, 0) if exponent is None else exponent
+    if places == 2 and _CENTS(text):
+        return int(text.replace(".", ""))
     match = _PLAIN.fullmatch(text) if len(text) <= TEXT_LENGTH_MAX else None
     if match is None:
         raise AmountError(f"{_shown(text)} is not an amount in {currency}: {_hint(text)}{_expected(places)}")

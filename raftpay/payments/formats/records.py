@@ -11,6 +11,7 @@ import csv
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import count, repeat
 from typing import BinaryIO, Final, NamedTuple
 
 from raftpay.errors import ConfigError
@@ -60,7 +61,8 @@ class Text:
             if is_simple and len(text) <= RECORD_MAX:
                 fields = text.split(separator)
                 if fields[0].strip() or "".join(fields).strip():
-                    yield Record(number, fields)
+                    # Twice as fast as the constructor.
+                    yield tuple.__new__(Record, (number, fields, "", ""))
                 continue
             record = self._careful(quotes, number, text, end, lines)
             if record.problem or "".join(record.fields).strip():
@@ -110,6 +112,10 @@ class Text:
                 number += len(whole)
                 continue
             is_clean = not _UNFIT.search(text) if not text.isascii() else "\0" not in text
+            if is_clean and end == "\n" and '"' not in text and "\r" not in text:
+                yield from zip(count(number + 1), whole, repeat(end), repeat(True))
+                number += len(whole)
+                continue
             for line in whole:
                 number += 1
                 bare = line.removesuffix("\r") if self.is_plain else line.rstrip("\r")

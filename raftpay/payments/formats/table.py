@@ -32,7 +32,7 @@ _SETTINGS: Final = frozenset(("code", "pending", "timeout_s", "flags", "overdraf
 _IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}( [A-Z0-9]{4}){2,7}( [A-Z0-9]{1,3})?|[0-9]{4}( [0-9]{4}){3}( [0-9]{1,3})?")
 _TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')
 # Only a row with one of these needs a look at each of its cells.
-_SUSPECT: Final = re.compile(r"""['"\r\n]|[Ee]\+""").search
+_SUSPECT: Final = re.compile("['\"\r\n+]").search
 _CENTS: Final = re.compile(r"[0-9]+\.[0-9][0-9]").fullmatch
 
 
