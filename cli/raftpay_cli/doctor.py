@@ -17,10 +17,11 @@ from rich.text import Text
 
 from raftpay.errors import ConfigError
 from raftpay.health.findings import Diagnosis, Finding, figure, span
-from raftpay.health.judge import episodes, in_hindsight, judge
+from raftpay.health.judge import episodes, in_hindsight, judge, known_since
 from raftpay.health.observed import FRESH_S, Moment, Observed
 from raftpay.health.signals import SIGNALS, Window
 from raftpay.ops.doctor import ANSWER_TIMEOUT_S, bundle, observe
+from raftpay.ops.members import view_cluster
 from raftpay_cli.command import Command, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import console, emit, facts, json_text, say, table
@@ -63,9 +64,9 @@ def doctor(
         diagnosis = _earlier(nodes, present.time_s - ago)
     elif history:
         found = episodes(nodes, present.time_s)
-        oldest_s = max((node.time_of(node.samples[0]) for node in nodes if node.samples), default=present.time_s)
+        oldest_s = known_since(nodes) or present.time_s
         summary = f"Findings in the last {span(present.time_s - oldest_s)}: {len(found) or 'none'}."
-        diagnosis = msgspec.structs.replace(present, summary=summary, findings=found or present.findings)
+        diagnosis = msgspec.structs.replace(present, summary=summary, findings=found)
     value = msgspec.to_builtins(diagnosis)
     if bundle_path is not None:
         value["bundle"] = str(path := _write_bundle(bundle_path, nodes, present))
@@ -74,27 +75,39 @@ def doctor(
     return ExitCode.REFUSED if diagnosis.findings else ExitCode.OK
 
 
-def _examine(
-    settings: Settings, known: Sequence[Observed], lasting: Sequence[Finding] = ()
-) -> tuple[list[Observed], Diagnosis]:
-    nodes = observe(settings.view(timeout_s=ANSWER_TIMEOUT_S), settings.certificate(), known)
-    return nodes, judge(nodes, time.time(), lasting=lasting)
+def _examinations(settings: Settings) -> Iterator[tuple[list[Observed], Diagnosis]]:
+    """One at once, then one each second."""
+    addresses, cluster_id, certificate = settings.named_addresses(), settings.cluster_id(), settings.certificate()
+    timeout_s = min(ANSWER_TIMEOUT_S, settings.deadline_s)
+    nodes: list[Observed] = []
+    findings: list[Finding] = []
+    while True:
+        view = view_cluster(addresses, cluster_id=cluster_id, timeout_s=timeout_s, certificate=certificate)
+        nodes = observe(view, certificate, nodes)
+        diagnosis = judge(nodes, time.time(), lasting=findings)
+        yield nodes, diagnosis
+        # The node that has told who the members are may go down.
+        addresses, findings = (
+            addresses | {node.name: node.address for node in nodes if node.address},
+            diagnosis.findings,
+        )
+        time.sleep(INTERVAL_S)
 
 
 def _settled(settings: Settings) -> tuple[list[Observed], Diagnosis]:
     """A cluster with a node missing is never called healthy: the node comes back in time, or it is a finding."""
     deadline_s = time.monotonic() + settings.deadline_s
-    nodes, diagnosis = _examine(settings, ())
+    examinations = _examinations(settings)
+    nodes, diagnosis = next(examinations)
     if diagnosis.pending and not settings.is_json:
         say(f"Waiting a few seconds: {diagnosis.pending[0].title}, which may be a restart or an election.")
     while diagnosis.pending and time.monotonic() + INTERVAL_S < deadline_s:
-        time.sleep(INTERVAL_S)
-        nodes, diagnosis = _examine(settings, nodes)
+        nodes, diagnosis = next(examinations)
     return nodes, judge(nodes, time.time(), patience_s=0) if diagnosis.pending else diagnosis
 
 
 def _earlier(nodes: Sequence[Observed], time_s: float) -> Diagnosis:
-    oldest_s = min((node.time_of(node.samples[0]) for node in nodes if node.samples), default=None)
+    oldest_s = known_since(nodes)
     if oldest_s is None:
         raise ConfigError("--ago: no node has sent indicators. Start the nodes; older releases keep none")
     if time_s < oldest_s + FRESH_S:
@@ -108,12 +121,10 @@ def _earlier(nodes: Sequence[Observed], time_s: float) -> Diagnosis:
 def _watch(settings: Settings, *, is_explained: bool) -> int:
     screen = console()
     is_redrawn = screen.is_terminal and not settings.is_json
-    nodes: list[Observed] = []
     findings: list[Finding] = []
     shown: object = None
     with suppress(KeyboardInterrupt), screen.screen() if is_redrawn else nullcontext():
-        while problem_with(sys.stdout) is None:
-            nodes, diagnosis = _examine(settings, nodes, findings)
+        for nodes, diagnosis in _examinations(settings):
             findings = diagnosis.findings
             state = diagnosis.summary, [one.title for one in diagnosis.findings]
             if settings.is_json and state != shown:
@@ -124,7 +135,8 @@ def _watch(settings: Settings, *, is_explained: bool) -> int:
                 emit(None, is_json=False, table=lambda: parts)  # noqa: B023 - called at once
             sys.stdout.flush()
             shown = state
-            time.sleep(INTERVAL_S)
+            if problem_with(sys.stdout) is not None:
+                break
     return ExitCode.REFUSED if findings else ExitCode.OK
 
 

@@ -2,10 +2,12 @@
 
 from collections.abc import Iterator
 from itertools import pairwise
+from operator import attrgetter
 from typing import Final
 
 from raftpay.health.findings import Cause, Finding, span
-from raftpay.health.observed import Moment, Observed
+from raftpay.health.observed import FRESH_S, Moment, Observed
+from raftpay.indicators import PeerSample
 
 # A restart or an election takes less.
 PATIENCE_S: Final = 10.0
@@ -24,25 +26,24 @@ _BUNDLE: Final = "For a bug report, run `raftpay doctor --bundle`."
 def absences(moment: Moment) -> Iterator[Finding]:
     """What a restart or an election causes, too. since_s tells them apart."""
     voters = [node for node in moment.nodes if node.is_voter]
-    # Of the past of a node without samples, only its peers know.
-    down = [node for node in moment.nodes if not moment.is_up(node) and not (moment.is_present and node.refusal)]
-    down = [node for node in down if moment.is_present or _heard_s(moment, node) < moment.time_s - 3]
+    silent = [node for node in moment.nodes if not moment.is_up(node)]
+    down = [node for node in silent if (_is_down if moment.is_present else _was_down)(moment, node)]
     spare = (len(voters) - 1) // 2 - sum(node.is_voter for node in down)
-    is_blind = any(node.refusal if moment.is_present else not node.samples for node in voters if node not in down)
-    if moment.leader is None and (spare < 0 or not (is_blind or _knows_leader(moment))):
+    # A node that runs and does not tell us may be the leader.
+    if moment.leader is None and (spare < 0 or len(silent) == len(down)):
         yield _no_quorum(moment, down, has_majority=spare >= 0)
+    for node in silent:
+        if moment.is_present and not node.refusal and _is_heard_now(moment, node):
+            # So is a node that is stopping, for a moment.
+            yield _untold(node, f"Its peers reach it, but it does not answer at {node.address}", node.silent_since_s)
     for node in down:
         heard_s = _heard_s(moment, node)
-        if heard_s > moment.time_s - 3 and _is_heard_now(moment, node):
-            # So does a node that is stopping, for a moment.
-            yield _untold(node, f"It answers its peers, but not at {node.address}", node.silent_since_s)
-            continue
         effect = "Payments go on. One more failure stops them." if spare == 0 else "Payments go on."
         yield Finding(
             node=node.name,
             cause=Cause.NODE_DOWN,
             title=f"{node.name} is down",
-            since_s=heard_s if heard_s and spare >= 0 else None,
+            since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
             evidence=(f"It does not answer at {node.address}" if moment.is_present else "It took no samples")
             + (f", and the others last heard from it {span(max(1, moment.time_s - heard_s))} ago." if heard_s else "."),
             effect=STOPPED if spare < 0 else effect,
@@ -50,6 +51,13 @@ def absences(moment: Moment) -> Iterator[Finding]:
             "lost, replace it: `raftpay member --help`.",
             explanation=[f"silent for more than {PATIENCE_S:g} s, or with no node left that could tell for how long"],
         )
+
+
+def _was_down(moment: Moment, node: Observed) -> bool:
+    """Its samples may be missing for another reason: it runs an older release, has a new disk, or joined later."""
+    if heard_s := _heard_s(moment, node):
+        return heard_s < moment.time_s - FRESH_S
+    return not any(map(moment.is_up, moment.nodes))
 
 
 def _untold(node: Observed, evidence: str, since_s: float | None) -> Finding:
@@ -64,20 +72,18 @@ def _untold(node: Observed, evidence: str, since_s: float | None) -> Finding:
     )
 
 
-def _knows_leader(moment: Moment) -> bool:
-    """Whether a majority follows a leader that does not answer us."""
-    named = [status.leader for node in moment.nodes if (status := moment.status(node)) is not None]
-    silent = [node for node in moment.nodes if not moment.is_up(node) and _is_heard_now(moment, node)]
-    return any(2 * (named.count(node.name) + 1) > len(moment.nodes) for node in silent)
+def _is_down(moment: Moment, node: Observed) -> bool:
+    return not node.refusal and not _is_heard_now(moment, node)
 
 
 def _is_heard_now(moment: Moment, node: Observed) -> bool:
     """Whether it still answers its peers. One that has just died did so a second ago, but is no longer connected."""
     for other in moment.others(node):
         status, sample = moment.status(other), moment.latest(other)
-        if status is None or sample is None or not any(p.name == node.name and p.connected for p in status.peers):
+        if status is None or not any(peer.name == node.name and peer.connected for peer in status.peers):
             continue
-        if (peer := sample.peers.get(node.name)) is not None and peer.replies:
+        # Without samples, a connection is all that there is to go by.
+        if sample is None or status.leader == node.name or sample.peers.get(node.name, PeerSample()).replies:
             return True
     return False
 
@@ -87,7 +93,9 @@ def _heard_s(moment: Moment, node: Observed) -> float:
     heard, listening = [], []
     for other in moment.others(node):
         past = [sample for sample in moment.past(other) if node.name in sample.peers]
-        last = next((sample for sample in reversed(past) if sample.peers[node.name].replies), None)
+        # A node of an older release replies only to a leader.
+        sign = attrgetter("replies" if node.samples else "is_connected")
+        last = next((sample for sample in reversed(past) if sign(sample.peers[node.name])), None)
         heard += [] if last is None else [other.time_of(last)]
         listening += [other.time_of(sample) - sample.span_s for sample in past[:1]]
     return max(heard, default=min(listening, default=0.0))

@@ -67,6 +67,12 @@ def judge(
     )
 
 
+def known_since(nodes: Sequence[Observed]) -> float | None:
+    """From when on most of the nodes that have samples had begun to take them; None if none has any."""
+    firsts = sorted(node.time_of(node.samples[0]) for node in nodes if node.samples)
+    return firsts[len(firsts) // 2] if firsts else None
+
+
 def in_hindsight(nodes: Sequence[Observed], time_s: float, now_s: float) -> Diagnosis:
     """Diagnose a past moment, including what had begun by then and was recognised only a little later."""
     then = judge(nodes, time_s, is_present=False, patience_s=0)
@@ -79,13 +85,14 @@ def in_hindsight(nodes: Sequence[Observed], time_s: float, now_s: float) -> Diag
 
 def episodes(nodes: Sequence[Observed], now_s: float) -> list[Finding]:
     """Everything that was a finding while these nodes took their samples, the earliest first."""
-    # What came before the shortest history cannot be told from that node being down.
-    at_s = max((node.time_of(node.samples[0]) for node in nodes if node.samples), default=now_s)
+    at_s = known_since(nodes) or now_s
     ended: list[Finding] = []
     lasting: dict[tuple[str | None, Cause], Finding] = {}
     times = [at_s + _STEP_S * step for step in range(1, int((now_s - at_s) / _STEP_S))]
     for time_s in [*_without_gaps(nodes, times), now_s]:
-        diagnosis = judge(nodes, time_s, is_present=time_s == now_s, lasting=list(lasting.values()))
+        is_now, known = time_s == now_s, list(lasting.values())
+        patience_s = 0 if is_now else availability.PATIENCE_S
+        diagnosis = judge(nodes, time_s, is_present=is_now, patience_s=patience_s, lasting=known)
         found = {(one.node, one.cause): one for one in diagnosis.findings}
         ended += [replace(one, until_s=time_s) for key, one in lasting.items() if key not in found]
         lasting = {key: lasting.get(key) or replace(one, since_s=one.since_s or time_s) for key, one in found.items()}

@@ -111,7 +111,8 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_transfers(self) -> bool:
-        return bytes(memoryview(self.encoded)[:2]) == b"\x92\x02"
+        """Or transactions, which have the same results."""
+        return bytes(memoryview(self.encoded)[:2]) in (b"\x92\x02", b"\x92\x06")
 
 
 def check_create_accounts(events: Buffer) -> CheckedRequest:

@@ -25,9 +25,9 @@ def found_in(result):
     return [(finding["node"], finding["cause"]) for finding in json.loads(result.stdout)["findings"]]
 
 
-def wait_for(cluster, raftpay, holds):
+def wait_for(cluster, raftpay, holds, *words):
     def look():
-        result = raftpay("doctor", "--json")
+        result = raftpay("doctor", "--json", *words)
         return result if holds(found_in(result)) else None
 
     return cluster.wait(look, PATIENCE_S, "the doctor does not say so", pause_s=1)
@@ -46,7 +46,7 @@ def test_a_slow_disk_is_found_and_can_be_asked_about_after_a_restart(cluster, ra
     told, status = raftpay("doctor", "--explain"), raftpay("status")
     cluster.cure(name)
     cluster.kill(name)
-    down = raftpay("doctor", "--json", "--deadline", "1")
+    down = wait_for(cluster, raftpay, lambda found: (name, "node_down") in found, "--deadline", "2")
     cluster.start_node(name)
     healthy = wait_for(cluster, raftpay, lambda found: not found)
 
@@ -54,7 +54,6 @@ def test_a_slow_disk_is_found_and_can_be_asked_about_after_a_restart(cluster, ra
     assert f"{name} has a slow disk" in told.stdout.split(".")[0]
     assert all(word in told.stdout for word in ("when", "evidence", "effect", "what to do", "why", "fsync time"))
     assert f"Finding: {name} has a slow disk" in status.stdout
-    assert (name, "node_down") in found_in(down)
     assert (name, "slow_disk") in found_in(raftpay("doctor", "--history", "--json"))
     ago_s = json.loads(healthy.stdout)["time_s"] - json.loads(sick.stdout)["time_s"]
     assert (name, "slow_disk") in found_in(raftpay("doctor", "--ago", str(ago_s + 1), "--json"))

@@ -149,6 +149,15 @@ def test_a_leader_that_answers_only_its_peers_may_be_stopping_and_is_not_down(si
     assert [(one.node, one.cause) for one in findings] == found
 
 
+def test_a_majority_that_only_we_cannot_reach_has_not_stopped_payments():
+    story = Story().says("n3", peers=[PeerInfo("n1", connected=True), PeerInfo("n2", connected=True)])
+    *hidden, reached = story.nodes
+
+    findings = judge([*(node.with_status(None, "", START_S) for node in hidden), reached], story.now_s).findings
+
+    assert [(one.node, one.cause) for one in findings] == [("n1", "unknown"), ("n2", "unknown")]
+
+
 def test_a_lost_majority_is_a_finding_at_once():
     story = Story().down("n2", 119).down("n3", 119).says("n1", has_quorum=False)
 
@@ -171,6 +180,15 @@ def test_nodes_without_samples_are_judged_by_their_status():
 
     assert [(one.node, one.cause) for one in diagnosis.findings] == [("n3", "node_down"), ("n2", "clock")]
     assert "older release" in diagnosis.notes[0]
+
+
+def test_a_leader_that_has_lost_its_samples_was_not_down_and_hides_nothing():
+    story = Story(nodes=5).change("n2", 20, 50, **SLOW_FSYNC)
+    rebuilt, *others = story.nodes
+
+    found = episodes([replace(rebuilt, samples=rebuilt.samples[100:]), *others], story.now_s)
+
+    assert [(one.node, one.cause) for one in found] == [("n2", "slow_disk")]
 
 
 def test_the_past_is_told_after_it_has_ended():

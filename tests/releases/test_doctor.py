@@ -24,8 +24,12 @@ def test_nodes_of_the_last_release_are_examined_as_far_as_they_tell(make_nodes, 
 
     diagnosis = asyncio.run(examine())
     nodes.kill("n1")
-    without = diagnose(addresses)
 
-    assert diagnosis.findings == []
+    def is_missed():
+        found = diagnose(addresses)
+        return ("n1", "node_down") in [(one.node, one.cause) for one in found.findings + found.pending] or None
+
+    nodes.wait(is_missed, 60, "n1 is not found to be down", pause_s=0.5)
+
+    assert {"node_down", "no_quorum"}.isdisjoint(one.cause for one in diagnosis.findings)
     assert [note[:2] for note in diagnosis.notes if "older releases" in note] == ["n1", "n2"]
-    assert ("n1", "node_down") in [(one.node, one.cause) for one in without.findings + without.pending]
