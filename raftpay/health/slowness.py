@@ -185,7 +185,7 @@ def _effect(moment: Moment, name: str | None, since_s: float) -> str:
 def slow_cluster(moment: Moment) -> Iterator[Finding]:
     """For when no node stands out: all are slow together, or payments are slower than their load explains."""
     recent = {node.name: own_of(found) for node in moment.nodes if len(found := moment.recent(node, _SLOW_FOR_S)) > 9}
-    if not recent:
+    if len(recent) < max(2, sum(map(moment.is_up, moment.nodes))):
         return
     stalled = min(own.stalled for own in recent.values())
     fsync_s = min(own.fsync_s or 0.0 for own in recent.values())

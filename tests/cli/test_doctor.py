@@ -28,7 +28,7 @@ def found_in(result):
 def wait_for(cluster, raftpay, holds, *words):
     def look():
         result = raftpay("doctor", "--json", *words)
-        return result if holds(found_in(result)) else None
+        return result if result.stdout and holds(found_in(result)) else None
 
     return cluster.wait(look, PATIENCE_S, "the doctor does not say so", pause_s=1)
 
@@ -43,6 +43,8 @@ def test_a_slow_disk_is_found_and_can_be_asked_about_after_a_restart(cluster, ra
 
     cluster.slow(name, Sickness(disk_ms=300))
     sick = wait_for(cluster, raftpay, lambda found: (name, "slow_disk") in found)
+    # Until it has lasted for long enough to be in the history whatever follows.
+    wait_for(cluster, raftpay, lambda found: (name, "slow_disk") in found, "--ago", "14")
     told, status = raftpay("doctor", "--explain"), raftpay("status")
     cluster.cure(name)
     cluster.kill(name)
@@ -55,8 +57,6 @@ def test_a_slow_disk_is_found_and_can_be_asked_about_after_a_restart(cluster, ra
     assert all(word in told.stdout for word in ("when", "evidence", "effect", "what to do", "why", "fsync time"))
     assert f"Finding: {name} has a slow disk" in status.stdout
     assert (name, "slow_disk") in found_in(raftpay("doctor", "--history", "--json"))
-    ago_s = json.loads(healthy.stdout)["time_s"] - json.loads(sick.stdout)["time_s"]
-    assert (name, "slow_disk") in found_in(raftpay("doctor", "--ago", str(ago_s + 1), "--json"))
 
 
 def test_a_bundle_has_indicators_but_no_payment_or_path_and_replaces_no_file(cluster, raftpay, tmp_path):

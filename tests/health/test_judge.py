@@ -191,6 +191,12 @@ def test_a_leader_that_has_lost_its_samples_was_not_down_and_hides_nothing():
     assert [(one.node, one.cause) for one in found] == [("n2", "slow_disk")]
 
 
+def test_the_only_node_with_samples_does_not_stand_for_the_machine():
+    sick, *others = Story().change("n1", fsync_s=0.3, fsync_mean_s=0.3).nodes
+
+    assert judge([sick, *(replace(node, samples=()) for node in others)], Story().now_s).findings == []
+
+
 def test_the_past_is_told_after_it_has_ended():
     story = Story().change("n2", 20, 50, **SLOW_FSYNC).down("n3", 70, 100)
 
