@@ -37,7 +37,7 @@ drill: .venv
 test: .venv .venv/programs
 	$(BIN)/python -m pytest $(SPREAD)
 
-.venv/programs: .venv/installed tests/programs.py
+.venv/programs: .venv/installed tests/programs.py examples/typescript/package-lock.json
 	$(BIN)/python -m tests.programs $@
 	touch $@
 

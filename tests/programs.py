@@ -15,7 +15,15 @@ from pathlib import Path
 from rattler import Platform, VirtualPackage, install, solve
 
 # Firefox does not declare the libraries that it loads.
-FROM_CONDA_FORGE = ["seaweedfs ==4.18", "firefox ==157.0", "geckodriver ==0.37.1", "gtk3", "alsa-lib", "xorg-libx11"]
+FROM_CONDA_FORGE = [
+    "seaweedfs ==4.18",
+    "firefox ==157.0",
+    "geckodriver ==0.37.1",
+    "gtk3",
+    "alsa-lib",
+    "xorg-libx11",
+    "nodejs >=22",
+]
 FROM_DEBIAN = ["prometheus", "promtool", "nats-server"]
 
 
@@ -45,8 +53,27 @@ def unpack_from_debian(programs: list[str], folder: Path) -> None:
             shutil.copy(next((scratch / "root/usr").glob(f"*bin/{program}")), folder)
 
 
+def install_from_npm(folder: Path) -> None:
+    """What examples/typescript needs."""
+    target = folder / "typescript"
+    shutil.copytree(
+        Path(__file__).parent.parent / "examples/typescript",
+        target,
+        dirs_exist_ok=True,
+        ignore=shutil.ignore_patterns("node_modules"),
+    )
+    path = f"{folder.absolute() / 'bin'}{os.pathsep}{os.environ['PATH']}"
+    subprocess.run(
+        ["npm", "ci", "--silent", "--ignore-scripts", "--no-audit"],
+        check=True,
+        cwd=target,
+        env=os.environ | {"PATH": path},
+    )
+
+
 def main(folder: Path) -> None:
     asyncio.run(fetch(folder))
+    install_from_npm(folder)
     missing = []
     for program in FROM_DEBIAN:
         (folder / "bin" / program).unlink(missing_ok=True)

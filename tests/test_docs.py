@@ -23,6 +23,7 @@ import pytest
 from raftpay import Client, OutcomeUnknown, Transfer, config
 from raftpay.ledger.types import ACTS
 from raftpay.local.cluster import LocalCluster
+from raftpay.relay import endpoints
 from raftpay_cli.command import ShortGroup
 from raftpay_cli.root import root
 from tests.payments.scripted_node import Fate, ScriptedNode
@@ -200,6 +201,9 @@ def test_a_wrong_command_line_would_be_noticed(line: str) -> None:
 def test_the_toml_of_a_page_is_part_of_a_valid_cluster_file(page: Path) -> None:
     for block in blocks(page, "toml"):
         shown = tomllib.loads(block)
+        if "webhook" in shown:
+            assert endpoints.parse(block, page).nats
+            continue
         nodes = shown.pop("nodes", {})
         zone = shown.get("cluster", {}).get("leader_zone", "here")
         nodes |= {f"other-{number}": {"zone": zone} for number in range(len(nodes), 3)}

@@ -44,6 +44,7 @@ FLOORS = {
     "raftpay": 7,
     "gateway": 8,
     "local": 9,
+    "relay": 9,
     "drills": 10,
     "raftpay_cli": 11,
     "pytest_plugin": 11,
@@ -73,7 +74,8 @@ OWNED_LIBRARIES = {
     "crc32c": {"storage", "wire", "archive"},
     "duckdb": {"archive"},
     "numpy": {"archive"},
-    "aiohttp": {"gateway"},
+    "aiohttp": {"gateway", "relay"},
+    "nats": {"relay"},
 }
 # Nothing that waits, asks the clock or rolls dice may take part in the books.
 IMPURE_MODULES = {

@@ -44,6 +44,7 @@ SECTIONS: Final = {
         "node": "Run, probe or rebuild one node.",
         "found": "Bootstrap a new cluster (once).",
         "serve": "Serve the HTTP API and the dashboard.",
+        "relay": "Send the ledger's events to webhooks and NATS.",
         "status": "Show the state of every node, and what needs attention.",
         "doctor": "Find out which node is sick, why, and what to do.",
         "check": "Check that the ledger balances and is the same on every node.",

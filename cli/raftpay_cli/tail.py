@@ -1,6 +1,5 @@
 """`raftpay tail`: the ledger's events, one a line, as they happen."""
 
-import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +9,8 @@ import click
 import msgspec
 
 from raftpay.client import Client
-from raftpay.errors import ConfigError, NotCommitted
+from raftpay.client.cursor_file import save_cursor, saved_cursor
+from raftpay.errors import NotCommitted
 from raftpay.ledger import Change, ChangePage
 from raftpay_cli.amounts import show
 from raftpay_cli.command import Command, pass_settings
@@ -55,7 +55,9 @@ def tail(settings: Settings, after: str | None, begin: str | None, cursor_file: 
     if after is not None and begin is not None:
         raise click.UsageError("--after and --from cannot be combined")
     after = after if begin is None else f"@{nanoseconds(begin)}"
-    cursor = _saved(cursor_file) or (("start" if no_follow else "end") if after is None else after)
+    cursor = (cursor_file and saved_cursor(cursor_file)) or (
+        ("start" if no_follow else "end") if after is None else after
+    )
     with open_client(settings, follows_switch=True) as client:
         try:
             for page in _pages(client, cursor, follow=not no_follow):
@@ -64,7 +66,7 @@ def tail(settings: Settings, after: str | None, begin: str | None, cursor_file: 
                 if problem_with(sys.stdout) is not None:
                     break
                 if cursor_file is not None and page.cursor != cursor:
-                    _save(cursor_file, page.cursor)
+                    save_cursor(cursor_file, page.cursor)
                 cursor = page.cursor
         except KeyboardInterrupt:
             return ExitCode.INTERRUPTED
@@ -92,31 +94,6 @@ def _pages(client: Client, after: str, *, follow: bool) -> Iterator[ChangePage]:
                 say("The cluster answers again.")
             is_out = False
             yield page
-
-
-def _saved(path: Path | None) -> str:
-    """The cursor in the file; "" if there is no file."""
-    try:
-        cursor = "" if path is None else path.read_text(errors="replace").strip()
-    except FileNotFoundError:
-        return ""
-    except OSError as error:
-        raise ConfigError(f"--cursor-file: {path} cannot be read: {error.strerror}") from error
-    if path is not None and not cursor:
-        raise ConfigError(f"--cursor-file: {path} is empty. Remove it, and say with --after where to begin")
-    return cursor
-
-
-def _save(path: Path, cursor: str) -> None:
-    draft = path.with_name(f"{path.name}.new")
-    try:
-        with draft.open("w") as file:
-            file.write(f"{cursor}\n")
-            file.flush()
-            os.fsync(file.fileno())
-        draft.replace(path)
-    except OSError as error:
-        raise ConfigError(f"--cursor-file: {path} cannot be written: {error.strerror}. Use --after {cursor}") from error
 
 
 def _value(change: Change) -> dict[str, Any]:  # Any: what json carries

@@ -47,6 +47,13 @@ _NOTE_KINDS: Final = {
     NoteKind.OVERDRAFT_LIMIT: "account.limit_set",
     NoteKind.METADATA: "account.metadata_set",
 }
+CHANGE_KINDS: Final = (
+    "account.opened",
+    *_NOTE_KINDS.values(),
+    *(kind for kind, _ in _KINDS.values()),
+    "transaction.made",
+    "admin.acted",
+)
 _VERBS: Final = {
     "freeze": NoteKind.FREEZE,
     "unfreeze": NoteKind.UNFREEZE,

@@ -7,6 +7,7 @@ from xml.etree import ElementTree
 import pytest
 
 from tests.gateway.web import Http
+from tests.payments.iso20022.messages import ANN, FIRM, Payment, pain001
 
 
 def all_items(web: Http, path, **query):
@@ -234,6 +235,21 @@ def test_changes_come_alike_in_pages_and_as_a_stream_that_resumes(web, accounts)
     assert [event["data"]["balances"][accounts[1]]["balance"] for event in streamed] == ["1", "3", "6"]
     assert resumed == streamed[1]
     assert web("GET", "/v1/changes/stream?after=nonsense").verdict[:2] == (422, "field")
+
+
+def test_an_iso_20022_message_is_paid_once_and_answered(web):
+    for account in (FIRM, ANN):
+        web.make(f"/v1/accounts/{account}", currency="EUR")
+
+    def send(*payments):
+        return web("POST", "/v1/iso20022", pain001(*payments), Content_Type="application/xml")
+
+    first, again, other = send(Payment("e1")), send(Payment("e1")), send(Payment("e1", amount="11.00"))
+
+    assert (first.status, again.status, first.data) == (200, 200, again.data)
+    assert b"<TxSts>ACSC</TxSts>" in first.data
+    assert (other.status, b"DU01" in other.data) == (422, True)
+    assert web.get(f"/v1/accounts/{ANN}")["balance"] == "1000"
 
 
 def test_the_cluster_its_findings_and_its_totals_can_be_read(web, cluster, accounts):

@@ -1,0 +1,34 @@
+"""A reader's place in the change stream, kept in a file. For `raftpay tail` and the relay."""
+
+import os
+from pathlib import Path
+
+from raftpay.errors import ConfigError
+
+
+def saved_cursor(path: Path) -> str:
+    """Returns "" if there is no file. Raises ConfigError."""
+    try:
+        cursor = path.read_text(errors="replace").strip()
+    except FileNotFoundError:
+        return ""
+    except OSError as error:
+        raise ConfigError(f"the cursor file {path} cannot be read: {error.strerror}") from error
+    if not cursor:
+        raise ConfigError(f"the cursor file {path} is empty. Write into it where to begin: a cursor, start or end")
+    return cursor
+
+
+def save_cursor(path: Path, cursor: str) -> None:
+    """A crash leaves the old cursor or the new one. Raises ConfigError."""
+    draft = path.with_name(f"{path.name}.new")
+    try:
+        with draft.open("w") as file:
+            file.write(f"{cursor}\n")
+            file.flush()
+            os.fsync(file.fileno())
+        draft.replace(path)
+    except OSError as error:
+        raise ConfigError(
+            f"the cursor file {path} cannot be written: {error.strerror}. It should say {cursor}"
+        ) from error

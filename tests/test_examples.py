@@ -1,0 +1,51 @@
+"""The programs in examples/ run against `raftpay up`."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
+PROGRAMS = Path(sys.prefix, "programs")
+
+
+def run(*command, cwd, **environment):
+    done = subprocess.run(command, cwd=cwd, env=os.environ | environment, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout.splitlines()
+
+
+@pytest.fixture(scope="module")
+def up(tmp_path_factory):
+    folder, raftpay = tmp_path_factory.mktemp("examples"), [sys.executable, "-m", "raftpay_cli"]
+    url = json.loads("".join(run(*raftpay, "up", "--detach", "--json", cwd=folder)))["gateway"]
+    yield folder, url
+    run(*raftpay, "down", cwd=folder)
+
+
+def test_the_marketplace_sells_refunds_and_hears_of_both(up):
+    folder, url = up
+
+    assert run(sys.executable, EXAMPLES / "marketplace.py", url, cwd=folder, no_proxy="*") == [
+        "after the sale: seller 4500, fees 500",
+        "after the refund: seller 0, fees 0",
+        "transfers of the order: 5",
+        "webhook: hold.placed",
+        "webhook: transaction.made",
+        "webhook: transaction.made",
+    ]
+
+
+def test_a_typescript_client_is_generated_from_the_document_compiles_and_pays(up, tmp_path):
+    for name in ("package.json", "pay.ts"):
+        shutil.copy(EXAMPLES / "typescript" / name, tmp_path)
+    (tmp_path / "node_modules").symlink_to(PROGRAMS / "typescript" / "node_modules")
+    path = f"{PROGRAMS / 'bin'}{os.pathsep}{os.environ['PATH']}"
+
+    printed = run("npm", "start", "--no-update-notifier", cwd=tmp_path, API=up[1], PATH=path)
+
+    assert printed[-2:] == [f"paid: {2**53 + 1}", "refused: exceeds_credits, retry: new_id"]
