@@ -14,10 +14,11 @@ _PART_BYTES: Final = 1 << 20
 
 
 def publish(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
-    """Replace the file of that name by one with these parts, which are gone through twice.
+    """Replace the file of that name by one with these parts.
 
     Raises as `write_file`, and CorruptionError where the file is not what was written.
     """
+    parts = list(parts)
     yield from write_file(disk, name, parts)
     file, offset = disk.open(name), 0
     try:

@@ -1,6 +1,6 @@
-"""The Bloom filter of a run: rules out all but 1 in 200 of the keys that are not in it, with 1.6 bytes for each key.
+"""The Bloom filter of a run: rules out all but 1 in 700 of the keys that are not in it, with 2 bytes for each key.
 
-A key sets seven bits in one block of 64 bytes. The last word of a block is the checksum of the others and of its place,
+A key sets eight bits in one block of 64 bytes. The last word of a block is the checksum of the others and of its place,
 so a block can be read and verified alone. It is never 0, which marks a block in memory as not read yet. Blocks ascend
 with the fingerprints; those of ids come first, and only they are kept in memory.
 
@@ -20,9 +20,9 @@ from raftpay.archive.pages import CONTENT_BYTES, PAGE_BYTES
 
 BLOCK_BYTES: Final = 64
 BLOCKS_PER_PAGE: Final = CONTENT_BYTES // BLOCK_BYTES
-KEYS_PER_BLOCK: Final = 40
+KEYS_PER_BLOCK: Final = 32
 WORDS: Final = 15
-_BITS_PER_KEY: Final = 7
+_BITS_PER_KEY: Final = 8
 _ODD: Final = 0x9E3779B97F4A7C15
 _FACTORS: Final = np.array([pow(_ODD, power + 2, 2**64) for power in range(WORDS)], np.uint64)
 

@@ -28,8 +28,7 @@ _STEP_PAGES: Final = 64
 class Paged:
     """The sections as pages. Each section starts on a new page, and its last page is padded with zeros.
 
-    Iterating yields parts of about a megabyte, computed anew each time, so that even a large file neither holds the
-    interpreter for long nor needs much memory.
+    Iterating yields parts of about a megabyte, computed anew each time.
     """
 
     def __init__(self, *sections: bytes | memoryview) -> None:
@@ -113,16 +112,14 @@ class PagedFile:
             return b""
         first, start = divmod(offset, CONTENT_BYTES)
         if start + size <= CONTENT_BYTES:
-            return self._reading.page(self._owner, first, self._pages)[start : start + size]
+            return self._reading.page(self._owner, first, self.pages)[start : start + size]
         count = -(-(start + size) // CONTENT_BYTES)
-        return self._pages(first, count)[start : start + size]
+        return self.pages(first, count)[start : start + size]
 
-    def page(self, number: int) -> bytes:
-        return self._reading.page(self._owner, number, self._pages)
-
-    def _pages(self, first: int, count: int = 1) -> bytes:
+    def pages(self, first: int, count: int = 1) -> bytes:
+        """Their content, past the cache."""
         if self._first_crc is None and first > 0:
-            self._pages(0, 1)
+            self.pages(0, 1)
         try:
             data = self._reading.pread(self._file, count * PAGE_BYTES, first * PAGE_BYTES)
         except CorruptionError as error:

@@ -9,7 +9,7 @@ import threading
 from array import array
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from raftpay import native
 from raftpay.ledger.slices import Answer, Slices, waited
@@ -18,6 +18,8 @@ from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealFile
 CACHE_BYTES: Final = 32 << 20
 # The rest is for the filters of the index, which save more reads for their size.
 _SHARE_OF_PAGES: Final = 1 / 8
+
+Place = TypeVar("Place")
 
 
 class _WouldWaitError(Exception):
@@ -33,7 +35,7 @@ class Reading:
     def __init__(self, cache_bytes: int = CACHE_BYTES) -> None:
         self._pages_max = max(1, int(cache_bytes * _SHARE_OF_PAGES) // PAGE_BYTES)
         self.filter_bytes_max = max(0, cache_bytes - self._pages_max * PAGE_BYTES)
-        self._pages: OrderedDict[tuple[object, int], bytes] = OrderedDict()
+        self._pages: OrderedDict[tuple[object, object], Any] = OrderedDict()  # Any: what its owner has read
         self.lock = threading.Lock()
         self._may_wait = True
 
@@ -87,14 +89,14 @@ class Reading:
         self.before_waiting()
         return b"".join([file.pread(size, offset) for offset in offsets])
 
-    def page(self, owner: object, number: int, read: Callable[[int], bytes]) -> bytes:
+    def page(self, owner: object, place: Place, read: Callable[[Place], Answer]) -> Answer:
         """A page from the cache, or else from `read`. owner: stands for the file while it is open."""
-        key = owner, number
-        found = self._pages.get(key)
+        key = owner, place
+        found: Answer | None = self._pages.get(key)
         if found is not None:
             self._pages.move_to_end(key)
             return found
-        found = self._pages[key] = read(number)
+        found = self._pages[key] = read(place)
         if len(self._pages) > self._pages_max:
             self._pages.popitem(last=False)
         return found

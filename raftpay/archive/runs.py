@@ -34,7 +34,7 @@ from raftpay.archive.reading import Reading
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import DiskFile
 
-FORMAT_VERSION: Final = 2
+FORMAT_VERSION: Final = 3
 # A page has so many fingerprints of 8 bytes, then as many offsets of 4.
 PAGE_ENTRIES: Final = CONTENT_BYTES // 12
 OFFSETS_START: Final = 8 * PAGE_ENTRIES
@@ -121,6 +121,8 @@ class Run:
         self.has_bad_filter = False
         self._reading, self._open_file = reading, open_file
         self._opened: tuple[DiskFile, PagedFile] | None = None
+        # Stands for it in the cache, without keeping its filter in memory.
+        self._owner = object()
         self._shape = (*self.layout.filter,)
 
     @property
@@ -185,7 +187,11 @@ class Run:
         return place
 
     def _page(self, level: int, number: int) -> tuple[memoryview, memoryview]:
-        first, count = self.layout.levels[level]
-        view = memoryview(self._open()[1].page(first + number))
-        count = min(PAGE_ENTRIES, count - number * PAGE_ENTRIES)
+        """Its fingerprints and its offsets."""
+        return self._reading.page(self._owner, (level, number), self._read_page)
+
+    def _read_page(self, place: tuple[int, int]) -> tuple[memoryview, memoryview]:
+        first, count = self.layout.levels[place[0]]
+        view = memoryview(self._open()[1].pages(first + place[1]))
+        count = min(PAGE_ENTRIES, count - place[1] * PAGE_ENTRIES)
         return view[: 8 * count].cast("Q"), view[OFFSETS_START : OFFSETS_START + 4 * count].cast("I")

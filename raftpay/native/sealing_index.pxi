@@ -44,7 +44,7 @@ cdef enum:
     FILTER_BYTES = 64
     FILTER_WORDS = 15
     FILTER_BLOCKS_PER_PAGE = 63
-    FILTER_BITS_PER_KEY = 7
+    FILTER_BITS_PER_KEY = 8
     # How many fingerprints ahead the filter is loaded.
     AHEAD = 16
 

@@ -149,6 +149,17 @@ def test_keys_of_one_fingerprint_are_told_apart_by_what_is_sealed(monkeypatch: p
         check_rows(pair)
 
 
+@pytest.mark.parametrize("odd", ["A", "g", "-", " "])
+def test_ids_that_only_look_like_uuids_stay_as_they_are(odd: str) -> None:
+    pair = SideBySide(Random(6))
+    ids = iter([f"0000000{odd}-0000-0000-0000-000000000000", "0000000a-0000-0000-0000-000000000000"])
+    pair.maker._new_id = lambda _: next(ids)
+    segment = pair.maker.segment(2)
+    run(pair.archive.seal(segment))
+
+    assert [row.id for row in at_once(pair.files.rows(RowQuery(0, 2, 2), []))] == segment.cells.ids[:]
+
+
 def test_rows_before_a_time_are_counted_over_all_segments() -> None:
     pair = SideBySide(Random(6))
     for rows in (30, 0, 1, 50):
