@@ -6,7 +6,7 @@ from pathlib import Path
 
 from raftpay.drills.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing
 from raftpay.drills.load import Place, run_load
-from raftpay.local.cluster import LocalCluster
+from raftpay.local.cluster import READY_TIMEOUT_S, LocalCluster
 from raftpay.ops.certificates import make_authorities, make_client_certificate, make_node_certificate
 
 ACCOUNTS = 10_000
@@ -25,7 +25,7 @@ def processor_s(cluster: LocalCluster, name: str) -> float:
 
 @contextmanager
 def loaded_cluster(
-    folder: Path, *, nodes: int = 3, settings: str = "", accounts: int = ACCOUNTS
+    folder: Path, *, nodes: int = 3, settings: str = "", accounts: int = ACCOUNTS, ready_s: float = READY_TIMEOUT_S
 ) -> Iterator[LocalCluster]:
     """settings: as for LocalCluster; with "[tls]" the cluster gets certificates."""
     cluster = LocalCluster(folder, nodes=nodes, settings=settings)
@@ -37,7 +37,7 @@ def loaded_cluster(
         for name in config.nodes:
             make_node_certificate(config.cluster_id, config.tls.folder, name)
     with cluster:
-        cluster.wait_ready()
+        cluster.wait_ready(timeout_s=ready_s)
         run_load(_open(place_of(cluster), accounts))
         yield cluster
 

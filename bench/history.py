@@ -1,252 +1,299 @@
-"""`python -m bench.history [--transfers 10000000]`: what a long history costs a durable three-node cluster.
+"""`python -m bench.history [--transfers 50000000]`: what a long history costs a durable three-node cluster.
 
-Millions of transfers between 100,000 accounts; behind each million the rate, the memory of each node and the disk.
-Then ids of the first, the middle and the last day sent again; a node stopped and started, killed and started; and one
-that has lost its disk, fetching everything from its peers while another client goes on paying.
+One history is filled with transfers, holds, posts and reversals, while the third node is off. Its batches have rising
+and random ids in turn, so each kind of id meets an index of the full size. Then the third node is wiped and fetches it
+all. Whatever is timed is compared in turns with a young cluster, so that a busy machine slows both alike. It needs
+400 bytes of disk for each transfer, in the current directory.
 """
 
 import argparse
-import asyncio
-import json
+import random
+import statistics
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-import msgspec
+from msgspec.structs import replace
 
-from bench.cluster import loaded_cluster, place_of
-from raftpay.client import AsyncClient, NodeStatus
-from raftpay.drills.bench.loads import Load, Payers, Transfers
+from bench.cluster import loaded_cluster, processor_s
+from bench.history_load import ACCOUNTS, DEADLINE_S, KINDS, Batch, Payments, client_of, pay
+from bench.memory_limit import leave_page_cache, limited
+from raftpay import CreateTransferResult, TransferQuery
 from raftpay.drills.load import run_load
-from raftpay.ledger import CreateTransferResult
-from raftpay.ledger.types import BATCH_EVENTS_MAX, Transfer
+from raftpay.ledger.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.ops.check import check_books
 from raftpay.ops.rebuild import put_aside
 
-ACCOUNTS = 100_000
 MILLION = 1_000_000
-IN_FLIGHT = 2
-RETURN_TIMEOUT_S = 600.0
-# A little less log than makes a snapshot due.
-BEHIND_SNAPSHOT = 0.9
-# About as long as a snapshot takes.
-SNAPSHOT_S = 0.3
-QUIET_S = 10.0
-REST_S = 4.0
-# Single transfers of a few clients: what a shop sends while a node is rebuilt.
-QUIET = Load("quiet", "8 tasks on one client", payers=8)
+TURN = WindowSizes().segment_entries - 100
+SEARCHED_SMALL, SEARCHED_LARGE = 100_000, 10 * MILLION
+SEARCH_TURNS, SEARCHES = 10, 20
+RESTARTS = 3
+# Beside what the node took at its peak.
+LIMIT_ROOM_BYTES = 64 << 20
+# A busy machine must not cause elections.
+SETTINGS = """
+[raft]
+election_timeout_min_s = 10.0
+election_timeout_max_s = 20.0
+heartbeat_s = 0.2
+[limits]
+request_timeout_s = 600.0
+message_timeout_s = 600.0
+stop_timeout_s = 120.0
+"""
 
 
-def megabytes(size_bytes: int) -> int:
-    return round(size_bytes / 1e6)
-
-
-def folder_bytes(folder: Path) -> int:
-    """What the files of a folder take of the disk; one that goes meanwhile counts as nothing."""
-    total = 0
-    for path in folder.rglob("*"):
-        try:
-            total += path.stat().st_blocks * 512
-        except FileNotFoundError:
-            continue
-    return total
+def say(text: str) -> None:
+    print(text, flush=True)
 
 
 def memory_mb(cluster: LocalCluster, field: str) -> list[int]:
-    """Of each node, VmRSS (now) or VmHWM (the most there was), in MB."""
+    """Of each node that runs, VmRSS (now) or VmHWM (the most there was), in MB."""
     found = []
-    for name in cluster.names:
-        lines = Path(f"/proc/{cluster.pid(name)}/status").read_text().splitlines()
+    for pid in filter(None, map(cluster.pid, cluster.names)):
+        lines = Path(f"/proc/{pid}/status").read_text().splitlines()
         found.append(next(round(int(line.split()[1]) * 1024 / 1e6) for line in lines if line.startswith(field)))
     return found
 
 
-def memory_at_rest_mb(cluster: LocalCluster) -> list[int]:
-    """The same when nobody pays and all that is to be sealed has been."""
-    time.sleep(REST_S)
-    return memory_mb(cluster, "VmRSS")
+class Ledger:
+    """A cluster, and what has been paid in it. samples: batches to send again."""
 
+    def __init__(self, cluster: LocalCluster) -> None:
+        self.cluster, self.payments = cluster, Payments()
+        self.samples: dict[str, list[Batch]] = {}
 
-def disk_mb(cluster: LocalCluster) -> dict[str, list[int]]:
-    """Of each node, by what it is for."""
-    parts = {"sealed": ("archive", "index"), "journal and snapshots": ("journal", "snapshots")}
-    nodes = [cluster.config.node(name).data for name in cluster.names]
-    return {
-        part: [megabytes(sum(folder_bytes(data / folder) for folder in folders)) for data in nodes]
-        for part, folders in parts.items()
-    }
+    @property
+    def running(self) -> list[str]:
+        return [name for name in self.cluster.names if self.cluster.pid(name)]
 
+    def follower(self) -> str:
+        leader = self.cluster.wait_leader(timeout_s=DEADLINE_S)
+        return next(name for name in reversed(self.running) if name != leader)
 
-class Paid:
-    """What was paid, and samples of it."""
+    def size_bytes(self, pattern: str) -> int:
+        """Of the files of one node."""
+        return sum(path.stat().st_size for path in self.cluster.config.node(self.running[0]).data.glob(pattern))
 
-    def __init__(self, total: int) -> None:
-        self.transfers, self.total = Transfers(ACCOUNTS), total
-        self.samples: dict[str, list[Transfer]] = {}
-        self.count = 0
+    def settle(self) -> float:
+        """Wait until the nodes have sealed, merged and saved all. Returns a node's mean processor time so far."""
+        used_s = -1.0
+        while True:
+            before_s, used_s = used_s, statistics.mean(processor_s(self.cluster, name) for name in self.running)
+            folders = [self.cluster.config.node(name).data for name in self.running]
+            if used_s - before_s < 0.015 and not any(any(folder.glob("*/*.tmp")) for folder in folders):
+                return used_s
+            time.sleep(0.3)
 
-    def take(self) -> list[Transfer]:
-        made = self.transfers.take(BATCH_EVENTS_MAX)
-        self.count += len(made)
-        for name, at in (("first", 0), ("middle", self.total // 2), ("last", self.total - len(made))):
-            if name not in self.samples and self.count > at:
-                self.samples[name] = made
-        return made
+    def fill(self, kinds: Sequence[str], count: int) -> None:
+        """Pay until there are so many transfers."""
+        run_load(pay(self.cluster.addresses, self.payments.batches(kinds, count - self.payments.count)))
 
+    def sample(self, name: str, kinds: Sequence[str]) -> None:
+        self.samples[name] = [self.payments.batch(kind) for kind in kinds]
+        run_load(pay(self.cluster.addresses, self.samples[name]))
 
-async def pay_more(addresses: list[str], paid: Paid, count: int) -> float:
-    """Pay so much more, and return the transfers per second."""
-    began, started = paid.count, time.perf_counter()
-    async with AsyncClient(addresses, deadline_s=60) as client:
+    def turn(self, kind: str) -> tuple[float, float]:
+        """Pay a segment. Returns the seconds for each transfer: until its answer, and of a node's processor."""
+        batches, before_s = list(self.payments.batches([kind], TURN)), self.settle()
+        seconds, count = run_load(pay(self.cluster.addresses, batches)), sum(map(len, batches))
+        return seconds / count, (self.settle() - before_s) / count
 
-        async def pay() -> None:
-            while paid.count - began < count:
-                outcomes = await client.create_transfers(paid.take())
-                assert outcomes.are_ok, "a transfer was refused"
+    def start(self, name: str) -> tuple[float, float]:
+        """Returns the seconds until the node is back, and those of its processor."""
+        began_s = time.perf_counter()
+        self.cluster.start_node(name)
+        self.wait_back(name)
+        return time.perf_counter() - began_s, processor_s(self.cluster, name)
 
-        await asyncio.gather(*(pay() for _ in range(IN_FLIGHT)))
-    return (paid.count - began) / (time.perf_counter() - started)
+    def wait_back(self, name: str) -> None:
+        """Wait until the node votes and has applied all."""
+        cluster = self.cluster
+        index = max(cluster.wait_answer(other).applied_index for other in self.running if other != name)
+        while not (
+            (status := cluster.probe(name)) and status.is_voter and status.leader and status.applied_index >= index
+        ):
+            if name in cluster.died():
+                raise RuntimeError(cluster.describe_death(name))
+            time.sleep(0.05)
 
-
-async def send_again(addresses: list[str], paid: Paid) -> None:
-    """Send ids of the first, middle and last batch again, as they were and with another amount."""
-    async with AsyncClient(addresses, deadline_s=60) as client:
-        for name, made in paid.samples.items():
-            started = time.perf_counter()
-            same = await client.create_transfers(made)
-            took_ms = (time.perf_counter() - started) * 1000
-            changed = [Transfer(t.id, t.debit_account, t.credit_account, (t.amount or 0) + 1) for t in made]
-            other = await client.create_transfers(changed)
-            assert set(same.numbers) == {CreateTransferResult.EXISTS}, name
-            assert set(other.numbers) == {CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT}, name
-            print(f"{len(made):,} ids of the {name} batch sent again: all refused, {took_ms:.0f} ms", flush=True)
-
-
-def wait_back(cluster: LocalCluster, name: str, index: int) -> NodeStatus:
-    """Wait until the node votes and has applied up to the index."""
-    deadline = time.monotonic() + RETURN_TIMEOUT_S
-    while time.monotonic() < deadline:
-        status = cluster.probe(name)
-        if status is not None and status.is_voter and status.leader and status.applied_index >= index:
-            return status
-        if name in cluster.died():
-            raise RuntimeError(cluster.describe_death(name))
-        time.sleep(0.02)
-    raise RuntimeError(f"{name} was not back within {RETURN_TIMEOUT_S:.0f} s")
-
-
-def follower_of(cluster: LocalCluster) -> str:
-    leader = cluster.wait_ready()
-    return next(name for name in cluster.names if name != leader)
+    def stop(self, name: str) -> None:
+        assert self.cluster.stop_node(name, timeout_s=DEADLINE_S)
 
 
 @contextmanager
-def timed(what: str, figures: dict[str, object]) -> Iterator[None]:
-    started = time.perf_counter()
-    yield
-    figures[what] = round(time.perf_counter() - started, 2)
-    print(f"{what}: {figures[what]} s", flush=True)
+def new_ledger() -> Iterator[Ledger]:
+    with (
+        tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=Path.cwd()) as folder,
+        loaded_cluster(Path(folder) / "cluster", accounts=ACCOUNTS, settings=SETTINGS, ready_s=DEADLINE_S) as cluster,
+    ):
+        yield Ledger(cluster)
 
 
-def applied_index(cluster: LocalCluster) -> int:
-    return cluster.wait_answer(cluster.wait_leader()).applied_index
+def grow(old: Ledger, kinds: Sequence[str], total: int) -> None:
+    """Fill the history, and watch the memory from a tenth of it on."""
+    old.sample("first", kinds)
+    searched, rows = min(SEARCHED_LARGE, total // 5), []
+    for count in sorted({searched, *(total * tenths // 10 for tenths in range(1, 11))}):
+        old.fill(kinds, count)
+        used_s, count_now = old.settle(), old.payments.count
+        rows.append((count_now, memory_mb(old.cluster, "VmRSS"), memory_mb(old.cluster, "VmHWM"), used_s))
+        say(f"{count_now:,} transfers: nodes have {rows[-1][1]} MB, at their peaks {rows[-1][2]} MB")
+        if count == searched:
+            compare_searches(old)
+        if count == total // 2:
+            old.sample("middle", kinds)
+    first, last = rows[0], rows[-1]
+    count = last[0] - first[0]
+    for what, sizes_mb in (("at rest", (first[1], last[1])), ("at the peak", (first[2], last[2]))):
+        growth = max(after - before for before, after in zip(*sizes_mb, strict=True)) * 1e6 / count
+        say(f"memory {what} grows by {growth:.2f} bytes for each transfer (goal: at most 1)")
+    parts = {"Parquet": "archive/*.parquet", "lookup files": "index/*.lookup", "index": "index/*.run"}
+    sizes = ", ".join(f"{name} {old.size_bytes(pattern) / last[0]:.1f}" for name, pattern in parts.items())
+    say(f"for each transfer: {(last[3] - first[3]) / count * 1e6:.1f} µs of a node's processor; bytes of disk: {sizes}")
 
 
-def pay_until_snapshot(cluster: LocalCluster, name: str, paid: Paid) -> int:
-    """Returns how many transfers it took."""
-    before, count = cluster.wait_answer(name).snapshot_index, paid.count
-    while cluster.wait_answer(name).snapshot_index == before:
-        run_load(pay_more(cluster.addresses, paid, 1))
-        time.sleep(SNAPSHOT_S)
-    return paid.count - count
+async def search(ledger: Ledger, what: str, dice: random.Random) -> list[float]:
+    """The seconds of each of some searches, one after the other."""
+    seconds = []
+    async with client_of(ledger.cluster.addresses) as client:
+        await client.lookup_accounts([])
+        for number in dice.sample(ledger.payments.named, SEARCHES):
+            reference = f"invoice {number}"
+            query = TransferQuery(reference) if what == "reference" else TransferQuery(metadata={"order": str(number)})
+            began_s = time.perf_counter()
+            page = await client.query_transfers(query)
+            seconds.append(time.perf_counter() - began_s)
+            assert ([one.reference for one in page.items], page.cursor) == ([reference], ""), page
+    return seconds
 
 
-def pay_short_of_snapshot(cluster: LocalCluster, name: str, paid: Paid) -> int:
-    """Returns how many transfers came after the node's last snapshot.
-
-    Snapshots follow sealing, so their distances differ: if one comes too early, try again with fewer transfers.
-    """
-    count = max(pay_until_snapshot(cluster, name, paid) for _ in range(3))
-    while True:
-        snapshot_index, count = cluster.wait_answer(name).snapshot_index, int(BEHIND_SNAPSHOT * count)
-        run_load(pay_more(cluster.addresses, paid, count))
-        time.sleep(REST_S)
-        if cluster.wait_answer(name).snapshot_index == snapshot_index:
-            return count
-        pay_until_snapshot(cluster, name, paid)
-
-
-def measure_restarts(cluster: LocalCluster, paid: Paid, figures: dict[str, object]) -> None:
-    """The killed node has much to apply again: it is killed when nearly all is written that makes a snapshot due."""
-    name = follower_of(cluster)
-    figures["transfers to apply again"] = count = pay_short_of_snapshot(cluster, name, paid)
-    print(f"{count:,} transfers are in no snapshot", flush=True)
-    index = applied_index(cluster)
-    for how, end in (("SIGKILL", cluster.kill), ("a clean stop", cluster.stop_node)):
-        wait_back(cluster, name, index)
-        end(name)
-        with timed(f"restart to voting after {how}", figures):
-            cluster.start_node(name)
-            wait_back(cluster, name, index)
+def compare_searches(old: Ledger) -> None:
+    with new_ledger() as young:
+        young.stop(young.follower())
+        young.fill(KINDS, SEARCHED_SMALL)
+        young.settle()
+        for what in ("reference", "metadata"):
+            dice, seconds = random.Random(what), (list[float](), list[float]())
+            for _ in range(SEARCH_TURNS):
+                for ledger, found in zip((young, old), seconds, strict=True):
+                    found += run_load(search(ledger, what, dice))
+            small, large = (statistics.median(found) * 1000 for found in seconds)
+            say(
+                f"search by {what}: {small:.2f} ms among {young.payments.count:,} transfers, {large:.2f} ms among "
+                f"{old.payments.count:,}: {large / small:.2f} times (goal: at most 2)"
+            )
 
 
-def quiet_payers(cluster: LocalCluster, seconds: float) -> Payers:
-    return Payers(place_of(cluster), QUIET, ACCOUNTS, seconds=seconds)
+def refill(old: Ledger, name: str) -> None:
+    put_aside(old.cluster.config, name, leader_within_s=DEADLINE_S)
+    megabytes, limit = old.size_bytes("archive/*") / 1e6, old.cluster.config.snapshot.fetch_rate_bytes_max / 1e6
+    seconds, used_s = old.start(name)
+    say(
+        f"a wiped node fetches {megabytes:,.0f} MB in {seconds:.0f} s, with {used_s:.0f} s of its processor: "
+        f"{megabytes / used_s:.0f} MB for each of those (fetch_rate_bytes_max allows {limit:.0f} MB/s)"
+    )
 
 
-async def measure_rebuild(cluster: LocalCluster, figures: dict[str, object]) -> None:
-    name, index = follower_of(cluster), applied_index(cluster)
-    before = await quiet_payers(cluster, QUIET_S).run()
-    cluster.stop_node(name)
-    put_aside(cluster.config, name, leader_within_s=10)
-    payers = quiet_payers(cluster, RETURN_TIMEOUT_S)
-    meanwhile = asyncio.create_task(payers.run())
-    with timed("a wiped node back", figures):
-        cluster.start_node(name)
-        await asyncio.to_thread(wait_back, cluster, name, index)
-    payers.stop()
-    found = {"before": before.latency_ms, "during": (await meanwhile).latency_ms}
-    figures["latency_ms"] = msgspec.to_builtins(found)
-    for when, latency in found.items():
-        print(f"  one transfer {when}: p50 {latency.p50:.2f} ms, p99 {latency.p99:.2f} ms, worst {latency.max:.2f} ms")
+def compare_rates(old: Ledger, young: Ledger, kind: str, count: int) -> None:
+    turns = [(young.turn(kind), old.turn(kind)) for _ in range(max(1, round(count / TURN)))]
+    (first_s, first_used_s), (last_s, last_used_s) = (
+        map(statistics.mean, zip(*side, strict=True)) for side in zip(*turns, strict=True)
+    )
+    say(
+        f"{kind} ids: {1 / first_s:,.0f} a second in the first {young.payments.count:,}, {1 / last_s:,.0f} up to "
+        f"{old.payments.count:,}: {first_s / last_s:.2f} (goal: {0.9 if kind == 'rising' else 0.6}). By a node's "
+        f"processor, {first_used_s * 1e6:.2f} and {last_used_s * 1e6:.2f} µs each: {first_used_s / last_used_s:.2f}"
+    )
+
+
+def compare_restarts(old: Ledger, young: Ledger) -> None:
+    """After a kill, a node also applies again what its log has after the last snapshot."""
+
+    def restart(ledger: Ledger, how: str) -> tuple[float, float]:
+        name = ledger.follower()
+        (ledger.cluster.kill if how == "SIGKILL" else ledger.stop)(name)
+        return ledger.start(name)
+
+    for how, count in (("SIGKILL", 1), ("a clean stop", RESTARTS)):
+        turns = [(restart(young, how), restart(old, how)) for _ in range(count)]
+        (small_s, small_used_s), (large_s, large_used_s) = (
+            map(statistics.median, zip(*side, strict=True)) for side in zip(*turns, strict=True)
+        )
+        say(
+            f"restart after {how}: {small_s:.2f} s at {young.payments.count:,}, {large_s:.2f} s at "
+            f"{old.payments.count:,}: {large_s / small_s:.2f} times (goal: at most 2). By its processor, "
+            f"{small_used_s:.2f} and {large_used_s:.2f} s: {large_used_s / small_used_s:.2f} times"
+        )
+
+
+async def send_again(ledger: Ledger) -> None:
+    """Send the samples again, as they were and with another code."""
+    async with client_of(ledger.cluster.addresses) as client:
+        for name, batches in ledger.samples.items():
+            for batch in batches:
+                same = await client.create_transfers(batch)
+                other = await client.create_transfers([replace(one, code=1) for one in batch])
+                assert set(same.numbers) == {CreateTransferResult.EXISTS}, name
+                assert set(other.numbers) == {CreateTransferResult.EXISTS_WITH_DIFFERENT_CODE}, name
+            say(f"{sum(map(len, batches)):,} ids of the {name} batches sent again: all refused")
+
+
+async def hand_over(ledger: Ledger, name: str) -> None:
+    async with client_of(ledger.cluster.addresses) as client:
+        await client.hand_over(name)
+
+
+def go_on_under_limit(old: Ledger, kinds: Sequence[str], limit_bytes: int) -> None:
+    """The limited node leads, so every answer waits for it. It begins with nothing in the page cache."""
+    cluster, name = old.cluster, old.follower()
+    old.stop(name)
+    leave_page_cache(cluster.config.node(name).data)
+    index_mb, derived_mb = old.size_bytes("index/*.run") / 1e6, old.size_bytes("index/*") / 1e6
+    cluster.start_node(name)
+    with limited(cluster.pid(name) or 0, limit_bytes) as how:
+        try:
+            old.wait_back(name)
+            run_load(hand_over(old, name))
+            say(
+                f"{name} leads under a limit of {limit_bytes / 1e6:.0f} MB ({how}); its index has {index_mb:,.0f} MB, "
+                f"with the lookup files {derived_mb:,.0f} MB"
+            )
+            for kind in kinds:
+                seconds = statistics.mean(old.turn(kind)[0] for _ in range(2))
+                say(f"  {kind} ids: {1 / seconds:,.0f} a second")
+            run_load(send_again(old))
+            assert cluster.wait_leader() == name
+            check_books(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=DEADLINE_S)
+            say("books balanced, digests equal")
+        finally:
+            if cluster.pid(name):
+                cluster.kill(name)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.history", description=__doc__)
-    parser.add_argument("--transfers", type=int, default=10 * MILLION, help="how many (10,000,000)")
-    parser.add_argument("--json", type=Path, help="write the figures to this file too")
+    parser.add_argument("--transfers", type=int, default=50 * MILLION, help="how many (50,000,000)")
+    parser.add_argument("--ids", choices=KINDS, help="only this kind of ids")
     arguments = parser.parse_args()
-    figures: dict[str, object] = {}
-    with (
-        tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=Path.cwd()) as folder,
-        loaded_cluster(Path(folder) / "cluster", accounts=ACCOUNTS) as cluster,
-    ):
-        paid = Paid(arguments.transfers)
-        rows: list[dict[str, object]] = []
-        while paid.count < paid.total:
-            rate = run_load(pay_more(cluster.addresses, paid, min(MILLION, paid.total - paid.count)))
-            row: dict[str, object] = {
-                "transfers": paid.count,
-                "rate": round(rate),
-                "memory_mb": memory_mb(cluster, "VmRSS"),
-            }
-            row["most_memory_mb"] = memory_mb(cluster, "VmHWM")
-            if not rows or paid.count >= paid.total:
-                row["memory_at_rest_mb"] = memory_at_rest_mb(cluster)
-            rows.append(row | {"disk_mb": disk_mb(cluster)})
-            print(rows[-1], flush=True)
-        figures["millions"] = rows
-        run_load(send_again(cluster.addresses, paid))
-        measure_restarts(cluster, paid, figures)
-        run_load(measure_rebuild(cluster, figures))
-        check_books(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=120)
-        print("books balanced, digests equal", flush=True)
-    if arguments.json:
-        arguments.json.write_text(json.dumps(figures, indent=1))
+    kinds, total = KINDS if arguments.ids is None else (arguments.ids,), arguments.transfers
+    with new_ledger() as old:
+        old.stop(absent := old.follower())
+        grow(old, kinds, total)
+        limit_bytes = max(memory_mb(old.cluster, "VmHWM")) * MILLION + LIMIT_ROOM_BYTES
+        refill(old, absent)
+        for kind in kinds:
+            with new_ledger() as young:
+                compare_rates(old, young, kind, min(MILLION, total // 10))
+                if kind == kinds[-1]:
+                    old.sample("last", kinds)
+                    compare_restarts(old, young)
+        go_on_under_limit(old, kinds, limit_bytes)
     return 0
 
 

@@ -1,0 +1,52 @@
+"""A limit on the memory of one process, for bench.history."""
+
+import os
+import resource
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftpay.storage.system import drop_cached
+
+_ROOT = Path("/sys/fs/cgroup")
+
+
+def _own_groups() -> Iterator[tuple[Path, str]]:
+    """The control groups of this process that may account for memory, and their file for a limit."""
+    for line in Path("/proc/self/cgroup").read_text().splitlines():
+        _, controllers, path = line.split(":", 2)
+        if controllers == "memory":
+            yield _ROOT / "memory" / path.lstrip("/"), "memory.limit_in_bytes"
+        elif not controllers:
+            yield _ROOT / path.lstrip("/"), "memory.max"
+
+
+@contextmanager
+def limited(pid: int, size_bytes: int) -> Iterator[str]:
+    """Yields what kind of limit the process has. It must have ended before the block does.
+
+    A new control group below this process's own also limits the page cache. That usually needs root.
+    """
+    for parent, setting in _own_groups():
+        group = parent / f"raftpay-bench-{pid}"
+        if not (parent / "cgroup.procs").exists() or not os.access(parent, os.W_OK):
+            continue
+        group.mkdir()
+        try:
+            if (group / setting).exists():
+                (group / setting).write_text(str(size_bytes))
+                (group / "cgroup.procs").write_text(str(pid))
+                yield "a control group, page cache included"
+                return
+        finally:
+            group.rmdir()
+    resource.prlimit(pid, resource.RLIMIT_DATA, (size_bytes, size_bytes))
+    yield "RLIMIT_DATA, which does not count the page cache"
+
+
+def leave_page_cache(folder: Path) -> None:
+    """Makes the kernel read the files from the disk again, and count them for whoever does."""
+    for path in folder.rglob("*"):
+        if path.is_file():
+            with path.open("rb") as file:
+                drop_cached(file.fileno(), 0, 0)
