@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -33,6 +33,8 @@ TURN = WindowSizes().segment_entries - 100
 SEARCHED_SMALL, SEARCHED_LARGE = 100_000, 10 * MILLION
 SEARCH_TURNS, SEARCHES = 10, 20
 RESTARTS = 3
+# Background threads that used less between two looks have nothing to do.
+QUIET_S = 0.003
 # Beside what the node took at its peak.
 LIMIT_ROOM_BYTES = 64 << 20
 # A busy machine must not cause elections.
@@ -82,13 +84,20 @@ class Ledger:
 
     def settle(self) -> float:
         """Wait until the nodes have sealed, merged and saved all. Returns a node's mean processor time so far."""
-        used_s = -1.0
+        pids, before_s = [*filter(None, map(self.cluster.pid, self.running))], -1.0
         while True:
-            before_s, used_s = used_s, statistics.mean(processor_s(self.cluster, name) for name in self.running)
-            folders = [self.cluster.config.node(name).data for name in self.running]
-            if used_s - before_s < 0.015 and not any(any(folder.glob("*/*.tmp")) for folder in folders):
-                return used_s
-            time.sleep(0.3)
+            threads = [task for pid in pids for task in Path(f"/proc/{pid}/task").iterdir() if task.name != str(pid)]
+            with suppress(FileNotFoundError, ProcessLookupError):
+                # On a busy machine, a thread may have work and still use no time.
+                states = {(task / "stat").read_text().rpartition(")")[2].split()[0] for task in threads}
+                used_s = sum(int((task / "schedstat").read_text().split()[0]) for task in threads) / 1e9
+                if states <= {"S"} and used_s - before_s < QUIET_S and self._have_applied_all():
+                    return statistics.mean(processor_s(self.cluster, name) for name in self.running)
+                before_s = used_s
+            time.sleep(0.4)
+
+    def _have_applied_all(self) -> bool:
+        return len({self.cluster.wait_answer(name, timeout_s=DEADLINE_S).applied_index for name in self.running}) == 1
 
     def fill(self, kinds: Sequence[str], count: int) -> None:
         """Pay until there are so many transfers."""
@@ -114,9 +123,9 @@ class Ledger:
     def wait_back(self, name: str) -> None:
         """Wait until the node votes and has applied all."""
         cluster = self.cluster
-        index = max(cluster.wait_answer(other).applied_index for other in self.running if other != name)
+        index = max(cluster.wait_answer(other, timeout_s=DEADLINE_S).applied_index for other in self.running if other != name)
         while not (
-            (status := cluster.probe(name)) and status.is_voter and status.leader and status.applied_index >= index
+            (status := cluster.probe(name, timeout_s=10)) and status.is_voter and status.leader and status.applied_index >= index
         ):
             if name in cluster.died():
                 raise RuntimeError(cluster.describe_death(name))
@@ -268,7 +277,7 @@ def go_on_under_limit(old: Ledger, kinds: Sequence[str], limit_bytes: int) -> No
                 seconds = statistics.mean(old.turn(kind)[0] for _ in range(2))
                 say(f"  {kind} ids: {1 / seconds:,.0f} a second")
             run_load(send_again(old))
-            assert cluster.wait_leader() == name
+            assert cluster.wait_leader(timeout_s=DEADLINE_S) == name
             check_books(dict(zip(cluster.names, cluster.addresses, strict=True)), deadline_s=DEADLINE_S)
             say("books balanced, digests equal")
         finally:

@@ -45,10 +45,10 @@ _TABLE_ROWS_MAX: Final = 1_000
 def sql(settings: Settings, query: str, node: str | None, data: Path | None, sealed: bool, is_csv: bool) -> int:
     """Query the history of a node in SQL (DuckDB's). Reads the node's files, whether or not it runs.
 
-    The views are transfers, postings (each transfer once for each of its accounts), accounts (with their balances),
-    failed and segments. They have everything that was committed when the command started; stderr says how far they
-    reach, and what is missing. A query can change nothing and read no other files. A table has at most 1,000 rows;
-    for more, use --format csv or --json.
+    The views are transfers, postings (each transfer once for each of its accounts), transactions, accounts (with
+    their balances), account_changes, failed and segments. They have everything that was committed when the command
+    started; stderr says how far they reach, and what is missing. A query can change nothing and read no other files. A
+    table has at most 1,000 rows; for more, use --format csv or --json.
 
     Amounts are integers in minor units. `amount` includes holds; to add up money, use `moved` in transfers, or `change`
     in postings, which is positive if the account was credited and negative if it was debited.
@@ -57,6 +57,7 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
 
     \b
     raftpay sql "DESCRIBE transfers"
+    raftpay sql "SELECT id, amount, caller FROM transfers WHERE (metadata->>'order') = '17'"
     raftpay sql "SELECT account, sum(change) AS balance FROM postings GROUP BY account"
     """
     if is_csv and settings.is_json:
