@@ -31,7 +31,7 @@ from raftpay.ops.rebuild import put_aside
 MILLION = 1_000_000
 TURN = WindowSizes().segment_entries - 100
 SEARCHED_SMALL, SEARCHED_LARGE = 100_000, 10 * MILLION
-SEARCH_TURNS, SEARCHES = 10, 20
+SEARCH_TURNS, SEARCHES = 20, 20
 RESTARTS = 3
 # Background threads that used less between two looks have nothing to do.
 QUIET_S = 0.003
@@ -193,9 +193,12 @@ def compare_searches(old: Ledger) -> None:
                 for ledger, found in zip((young, old), seconds, strict=True):
                     found += run_load(search(ledger, what, dice))
             small, large = (statistics.median(found) * 1000 for found in seconds)
+            # On a busy machine, most of them wait for a processor.
+            small_fast, large_fast = (statistics.quantiles(found, n=10)[0] * 1000 for found in seconds)
             say(
                 f"search by {what}: {small:.2f} ms among {young.payments.count:,} transfers, {large:.2f} ms among "
-                f"{old.payments.count:,}: {large / small:.2f} times (goal: at most 2)"
+                f"{old.payments.count:,}: {large / small:.2f} times (goal: at most 2). The fastest tenth, "
+                f"{small_fast:.2f} and {large_fast:.2f} ms: {large_fast / small_fast:.2f} times"
             )
 
 
