@@ -1,4 +1,4 @@
-"""The Bloom filter of a run: rules out all but 1 in 700 of the keys that are not in it, with 2 bytes for each key.
+"""The Bloom filter of a run: rules out all but 1 in 700 of the ids that are not in it, with 2 bytes for each id.
 
 A key sets eight bits in one block of 64 bytes. The last word of a block is the checksum of the others and of its place,
 so a block can be read and verified alone. It is never 0, which marks a block in memory as not read yet. Blocks ascend
@@ -20,7 +20,9 @@ from raftpay.archive.pages import CONTENT_BYTES, PAGE_BYTES
 
 BLOCK_BYTES: Final = 64
 BLOCKS_PER_PAGE: Final = CONTENT_BYTES // BLOCK_BYTES
-KEYS_PER_BLOCK: Final = 32
+# Other keys are asked for seldom, so 1 in 25 may pass.
+IDS_PER_BLOCK: Final = 32
+OTHER_KEYS_PER_BLOCK: Final = 64
 WORDS: Final = 15
 _BITS_PER_KEY: Final = 8
 _ODD: Final = 0x9E3779B97F4A7C15

@@ -202,7 +202,7 @@ class Lookup:
         """The part of an account's entries whose rows are in [first, last)."""
 
         def place_at(entry: int) -> int:
-            return int.from_bytes(self._read("entries", entry * 4, 4), "little") >> 1
+            return self.entry_places(range(entry, entry + 1))[0]
 
         start = bisect_left(entries, first, key=place_at) if first > 0 else 0
         end = bisect_left(entries, last, key=place_at) if last < len(self) else len(entries)
@@ -211,8 +211,11 @@ class Lookup:
     def entry_places(self, entries: range) -> list[int]:
         """The rows of consecutive entries of one account, in their order: ascending or descending."""
         first, last = min(entries[0], entries[-1]), max(entries[0], entries[-1]) + 1
-        numbers = np.frombuffer(self._read("entries", first * 4, (last - first) * 4), "<u4")[:: entries.step]
-        return [number >> 1 for number in numbers.tolist()]
+        section, width = ("entries", 4) if "entries" in self.header.sections else ("short_entries", 3)
+        data = self._read(section, first * width, (last - first) * width)
+        return [int.from_bytes(data[at : at + width], "little") >> 1 for at in range(0, len(data), width)][
+            :: entries.step
+        ]
 
     def close(self) -> None:
         self._pages.close()

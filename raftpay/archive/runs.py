@@ -27,7 +27,7 @@ from crc32c import crc32c
 from raftpay import native
 from raftpay.archive import filters
 from raftpay.archive.chain import DERIVED_FOLDER
-from raftpay.archive.filters import BLOCK_BYTES, BLOCKS_PER_PAGE, KEYS_PER_BLOCK, Shape
+from raftpay.archive.filters import BLOCK_BYTES, BLOCKS_PER_PAGE, IDS_PER_BLOCK, OTHER_KEYS_PER_BLOCK, Shape
 from raftpay.archive.keys import Bounds
 from raftpay.archive.pages import CONTENT_BYTES, PageDamagedError, PagedFile
 from raftpay.archive.reading import Reading
@@ -93,7 +93,7 @@ class Layout:
     def __init__(self, head: Head) -> None:
         encoded = head.encode()
         page = -(-len(encoded) // CONTENT_BYTES)
-        id_blocks, other_blocks = (keys // KEYS_PER_BLOCK + 1 for keys in (head.id_keys, head.other_keys))
+        id_blocks, other_blocks = head.id_keys // IDS_PER_BLOCK + 1, head.other_keys // OTHER_KEYS_PER_BLOCK + 1
         self.filter = Shape(id_blocks, other_blocks, page, crc32c(encoded))
         page += -(-(id_blocks + other_blocks) // BLOCKS_PER_PAGE)
         self.levels: list[tuple[int, int]] = []

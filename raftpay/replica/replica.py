@@ -132,7 +132,7 @@ class Replica:
 
     def _index_damaged(self, segments: int) -> None:
         self.sealing.tend_index()
-        if segments > _SCANNED_SEGMENTS_MAX:
+        if segments > _SCANNED_SEGMENTS_MAX and self.raft.is_ready:
             self.raft.cannot_serve("this node's index is corrupt, and is being rebuilt")
 
     def _failed(self, failure: "asyncio.Future[Exception]") -> None:

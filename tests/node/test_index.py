@@ -1,0 +1,67 @@
+"""A node and its index on disk: a slow read stops only the payments behind it, and damage pays nothing twice."""
+
+import asyncio
+import threading
+
+import pytest
+
+from raftpay.archive.reading import Reading
+from raftpay.ledger import CreateTransferResult, Transfer
+from tests.node.cluster import run_scenario, until
+from tests.node.test_scrubbing import IDLE, RunCluster, begin, bytes_of, flip, mended
+from tests.node.test_sealing import results_of, sealed
+
+SETTINGS = IDLE + "[history]\ncache_bytes_max = 4096\n"
+AGAIN = Transfer("t0", "alice", "bob", 987_654)
+
+
+def test_a_read_that_hangs_does_not_block_the_event_loop(run_cluster: RunCluster, monkeypatch: pytest.MonkeyPatch):
+    is_waiting, may_go_on, gather = threading.Event(), threading.Event(), Reading.gather
+
+    def hanging(reading, *arguments):
+        reading.before_waiting()
+        assert threading.current_thread() is not threading.main_thread()
+        is_waiting.set()
+        assert may_go_on.wait(60)
+        return gather(reading, *arguments)
+
+    async def scenario() -> None:
+        async with run_cluster(SETTINGS, start=False) as cluster:
+            client = await begin(cluster)
+            await until(sealed(cluster, 4))
+            leader = await cluster.leader()
+            other = await cluster.client(leader)
+            monkeypatch.setattr(Reading, "gather", hanging)
+
+            retry = asyncio.ensure_future(results_of(client, AGAIN))
+            try:
+                await until(is_waiting.is_set)
+                (alice,) = await other.call("lookup_accounts", ["alice"], "local")
+                assert alice["id"] == "alice"
+                assert not retry.done()
+            finally:
+                may_go_on.set()
+
+            assert await retry == [CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT]
+
+    run_scenario(scenario)
+
+
+def test_an_id_is_refused_while_its_run_is_corrupt_and_the_run_is_rebuilt(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster(SETTINGS, start=False) as cluster:
+            client = await begin(cluster)
+            await until(sealed(cluster, 4))
+            node = await cluster.leader()
+            index = node.replica.archive.index
+            await until(lambda: len(node.replica.ledger.cuts) == 1 and not index.has_work)
+            run = index.runs[0]
+            before = bytes_of(node, run.name)
+            flip(node, run.name, 4096 * run.layout.levels[-1][0])
+
+            assert await results_of(client, AGAIN) == [CreateTransferResult.EXISTS_WITH_DIFFERENT_AMOUNT]
+
+            await mended(node)
+            assert bytes_of(node, run.name) == before
+
+    run_scenario(scenario)
