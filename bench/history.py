@@ -21,8 +21,10 @@ from msgspec.structs import replace
 from bench.cluster import loaded_cluster, processor_s
 from bench.history_load import ACCOUNTS, DEADLINE_S, KINDS, Batch, Payments, client_of, pay
 from bench.memory_limit import leave_page_cache, limited
-from raftpay import CreateTransferResult, TransferQuery
+from raftpay import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery
+from raftpay.drills.bench.books import CURRENCY, account_id
 from raftpay.drills.load import run_load
+from raftpay.ledger.types import BATCH_EVENTS_MAX
 from raftpay.ledger.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.ops.check import check_books
@@ -33,6 +35,7 @@ TURN = WindowSizes().segment_entries - 100
 SEARCHED_SMALL, SEARCHED_LARGE = 100_000, 10 * MILLION
 SEARCH_TURNS, SEARCHES = 20, 20
 RESTARTS = 3
+STATE_BATCHES = 60
 # Background threads that used less between two looks have nothing to do.
 QUIET_S = 0.003
 # Beside what the node took at its peak.
@@ -123,9 +126,14 @@ class Ledger:
     def wait_back(self, name: str) -> None:
         """Wait until the node votes and has applied all."""
         cluster = self.cluster
-        index = max(cluster.wait_answer(other, timeout_s=DEADLINE_S).applied_index for other in self.running if other != name)
+        index = max(
+            cluster.wait_answer(other, timeout_s=DEADLINE_S).applied_index for other in self.running if other != name
+        )
         while not (
-            (status := cluster.probe(name, timeout_s=10)) and status.is_voter and status.leader and status.applied_index >= index
+            (status := cluster.probe(name, timeout_s=10))
+            and status.is_voter
+            and status.leader
+            and status.applied_index >= index
         ):
             if name in cluster.died():
                 raise RuntimeError(cluster.describe_death(name))
@@ -288,6 +296,32 @@ def go_on_under_limit(old: Ledger, kinds: Sequence[str], limit_bytes: int) -> No
                 cluster.kill(name)
 
 
+async def open_accounts_and_holds(ledger: Ledger, what: str) -> None:
+    async with client_of(ledger.cluster.addresses) as client:
+        for _ in range(STATE_BATCHES):
+            ids = ledger.payments.ids("rising")
+            if what == "account":
+                assert await client.create_accounts([Account(id_, CURRENCY) for id_ in ids])
+            else:
+                holds = [Transfer(id_, account_id(0), account_id(1), 1, flags=TransferFlag.PENDING) for id_ in ids]
+                assert await client.create_transfers(holds)
+
+
+def measure_state() -> None:
+    """What does stay in memory. Sealing has begun before each measurement, and follows it."""
+    with new_ledger() as young:
+        young.stop(young.follower())
+        young.fill(KINDS[:1], 3 * TURN)
+        for what in ("account", "open hold"):
+            young.settle()
+            before_mb = max(memory_mb(young.cluster, "VmHWM"))
+            run_load(open_accounts_and_holds(young, what))
+            young.fill(KINDS[:1], young.payments.count + 3 * TURN)
+            young.settle()
+            growth = (max(memory_mb(young.cluster, "VmHWM")) - before_mb) * 1e6 / (STATE_BATCHES * BATCH_EVENTS_MAX)
+            say(f"each {what} adds {growth:.0f} bytes to a node's peak")
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.history", description=__doc__)
     parser.add_argument("--transfers", type=int, default=50 * MILLION, help="how many (50,000,000)")
@@ -306,6 +340,7 @@ def main() -> int:
                     old.sample("last", kinds)
                     compare_restarts(old, young)
         go_on_under_limit(old, kinds, limit_bytes)
+    measure_state()
     return 0
 
 

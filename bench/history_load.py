@@ -42,7 +42,7 @@ class Payments:
         self.count = 0
         self.named: list[int] = []
 
-    def _ids(self, kind: str) -> list[str]:
+    def ids(self, kind: str) -> list[str]:
         """Those of version 7 are like the ids of `new_id`, which would take longer than applying them."""
         words = self._bits.integers(0, 2**64, (BATCH_EVENTS_MAX, 2), np.uint64)
         if kind == "rising":
@@ -56,7 +56,7 @@ class Payments:
         return ids
 
     def batch(self, kind: str) -> Batch:
-        ids, dice, first = iter(self._ids(kind)), self._dice, self.count
+        ids, dice, first = iter(self.ids(kind)), self._dice, self.count
         debits, credits = self._debits, self._credits
         amounts = iter(self._bits.integers(1, 100_000, BATCH_EVENTS_MAX).tolist())
         cells = zip(ids, debits, credits, amounts, strict=False)
