@@ -13,39 +13,36 @@ from raftpay.ledger import (
     Act,
     Command,
     CreateAccounts,
+    CreateTransactions,
     CreateTransferResult,
     CreateTransfers,
     Ledger,
     Operate,
     OperatorAction,
-    ResultClass,
     Transfer,
     TransferFlag,
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.slices import at_once
 from raftpay.payments.export import PAYMENT_COLUMNS, payment_line
 from raftpay.payments.ids import next_id
+from raftpay.payments.json_lines import event_in, line_of
 from raftpay.payments.register import CURRENCY, FILES, RUNS, note
-from raftpay.recovery.comparing import NOT_AS_BEFORE, Fate, Finding, as_sent, compare_transfers
+from raftpay.recovery.comparing import NOT_AS_BEFORE, Fate, Finding, as_sent, compare_transfers, transaction_as_sent
 from tests.ledger.random_commands import SECOND, CommandMaker
 from tests.ledger.real import RealBooks
 from tests.payments.reading import read
 
 
 class Told(RealBooks):
-    """A ledger, and the ids of transfers that its clients were told it refused because of its books."""
+    """A ledger to send commands to."""
 
     def __init__(self) -> None:
         super().__init__(Ledger(), page_limit=1000)
-        self.refused = set[str]()
 
     def apply(self, command: Command) -> None:
-        for request, answer in zip(command.requests, self.ledger.apply(command), strict=True):
-            if isinstance(request, CreateTransfers):
-                for event, number in zip(request.events, answer.results, strict=True):
-                    if CreateTransferResult(number).result_class is ResultClass.STATE:
-                        self.refused.add(event.id)
+        self.ledger.apply(command)
 
     def results(self, transfers: list[Transfer]) -> list[CreateTransferResult]:
         """Send these transfers one by one."""
@@ -81,7 +78,7 @@ def compare(old: Told, new: Told, *, certain_until: int = TIME_MAX) -> list[Find
 
 
 def content(record: TransferRecord) -> TransferRecord:
-    return replace(record, timestamp=0, pending_status="")
+    return replace(record, timestamp=0, pending_status="", by="")
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -91,9 +88,10 @@ def test_every_transfer_that_is_missing_or_was_made_again_is_found(seed: int) ->
 
     found = compare(old, new)
 
+    refused = at_once(old.ledger.queries.failed_among(sorted(now.keys() - then.keys())))
     changed = [id_ for id_, record in then.items() if id_ not in now or now[id_].timestamp != record.timestamp]
     assert [finding.then.id for finding in found if finding.then is not None] == changed
-    assert {finding.record.id for finding in found if finding.then is None} == (now.keys() - then.keys()) & old.refused
+    assert {finding.record.id for finding in found if finding.then is None} == refused
     assert [finding.record.id for finding in found if finding.fate is Fate.AGAIN] == [
         id_ for id_ in changed if id_ in now and content(now[id_]) == content(then[id_])
     ]
@@ -103,6 +101,7 @@ def test_every_transfer_that_is_missing_or_was_made_again_is_found(seed: int) ->
 def test_the_file_makes_lost_payments_once_whoever_else_sends_them(seed: int) -> None:
     old, new = histories(seed)
     lost = [finding.record for finding in compare(old, new) if finding.fate is Fate.LOST]
+    lost = [record for record in lost if not record.metadata and not record.transaction_id]
     file = StringIO(newline="")
     csv.writer(file).writerows([PAYMENT_COLUMNS, *(payment_line(as_sent(record)) for record in lost)])
     sheet = read(file.getvalue().encode())
@@ -115,6 +114,21 @@ def test_the_file_makes_lost_payments_once_whoever_else_sends_them(seed: int) ->
     for before, after in zip(first, again, strict=True):
         assert not before.wire_name.startswith("exists"), before
         assert (after is CreateTransferResult.EXISTS) == (before is CreateTransferResult.CREATED), (before, after)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_the_line_of_a_transaction_is_a_retry_of_it(seed: int) -> None:
+    ledger = histories(seed)[0].ledger
+    ids = {record.transaction_id: None for record in ledger.query_transfers(TransferQuery(limit=2000)).items}
+    made = [record for record in ledger.lookup_transactions(list(ids)) if record is not None]
+    sent = [event_in(line_of(transaction_as_sent(record))) for record in made]
+
+    (answer,) = ledger.apply(Command(ledger.time + 1, [CreateTransactions(sent)]))
+
+    assert made
+    assert [
+        (one, number) for one, number in zip(sent, answer.results, strict=True) if number != CreateTransferResult.EXISTS
+    ] == []
 
 
 def test_what_may_never_have_been_made_is_left_to_a_person() -> None:
