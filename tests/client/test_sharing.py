@@ -5,6 +5,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 
+import msgspec
 import pytest
 
 from raftpay import (
@@ -14,15 +15,16 @@ from raftpay import (
     NotCommitted,
     OutcomeUnknown,
     Rejected,
+    Transaction,
     Transfer,
     TransferFlag,
 )
 from raftpay.client import lanes
 from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch
 from raftpay.client.lanes import Call, take_together
-from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.ledger import BATCH_EVENTS_MAX, Receipt
 from tests.client.clock import run
-from tests.client.peer import Arrival, Peer, hang_up_after, refuse, stay_silent
+from tests.client.peer import Arrival, Peer, hang_up_after, peers, refuse, stay_silent
 
 CREATED, EXISTS = CreateTransferResult.CREATED, CreateTransferResult.EXISTS
 
@@ -483,5 +485,24 @@ def test_calls_are_taken_in_order_and_within_the_limits() -> None:
             assert [call for group in groups for call in group] == [c for c in calls if not c.done.done()]
             assert all(sum(call.batch.count for call in group) <= BATCH_EVENTS_MAX for group in groups)
             assert all(len(group) == 1 for group in groups if any(call.is_alone for call in group))
+
+    asyncio.run(test())
+
+
+def test_transactions_share_requests_as_far_as_their_legs_fit() -> None:
+    def made(arrival) -> None:
+        count = len(msgspec.msgpack.decode(arrival.params[0]))
+        arrival.answer_with((1, bytes(count), [Receipt(7)] * count))
+
+    async def test() -> None:
+        async with peers() as (node,), AsyncClient([node.address]) as client:
+            node.usual = made
+            sales = [Transaction(f"x{n}", [Transfer("", "a", "b", 1)] * 200) for n in range(60)]
+
+            single = await asyncio.gather(*map(client.create_transaction, sales))
+            listed = await client.create_transactions(sales)
+
+            assert [len(msgspec.msgpack.decode(one.params[0])) for one in node.arrivals] == [40, 20, 30, 30]
+            assert [outcome.timestamp for outcome in (*single, *listed)] == [7] * 120
 
     asyncio.run(test())

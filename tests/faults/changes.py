@@ -141,7 +141,8 @@ async def run(cluster, *, kills, rows):
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-        await late.read(client, follow=False, address=cluster.address(leader))
+        async with AsyncClient([cluster.address(leader)], deadline_s=DEADLINE_S, silence_s_max=60) as single:
+            await late.read(single, follow=False)
         live.mirror.check([account async for account in client.iter_accounts(AccountsQuery(limit=1000))])
     assert live.mirror.ids == payer.made
     assert (late.kinds, late.digest.digest()) == (live.kinds, live.digest.digest())

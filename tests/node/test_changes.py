@@ -5,7 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from raftpay import Account, AsyncClient, CursorLost, OperatorAction, Rejected, Transfer, TransferFlag
+from raftpay import (
+    Account,
+    AsyncClient,
+    CursorLost,
+    OperatorAction,
+    Rejected,
+    Transaction,
+    Transfer,
+    TransferFlag,
+    TransferQuery,
+)
 from raftpay.operations import Role
 from tests.node.cluster import run_scenario, until
 from tests.node.test_access import running
@@ -124,5 +134,24 @@ def test_a_rejection_has_a_code(tmp_path: Path):
             await admin.remove_access("shop")
             assert await code(shop.create_transfer(pay)) == ("token", "")
         assert await code(shop.status()) == ("usage", "")
+
+    run_scenario(scenario)
+
+
+def test_a_token_for_some_accounts_searches_only_those_and_is_named_in_what_it_makes(tmp_path: Path):
+    async def scenario():
+        async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
+            order = {"order": "17"}
+            await ledger.admin.create_transaction(Transaction("theirs", [Transfer("", "a", "b", 1)], metadata=order))
+            sales = [Transaction(f"sale-{n}", [Transfer("", TILL, "a", 1)], metadata=order) for n in range(50)]
+            assert all(await asyncio.gather(*map(shop.create_transaction, sales)))
+
+            found = (await shop.query_transfers(TransferQuery(metadata=order, limit=1))).items
+            theirs, own = await shop.lookup_transactions(["theirs", "sale-0"])
+
+            assert [(one.id, one.by) for one in found] == [("sale-0/0", "shop")]
+            assert (theirs, list(own.balances)) == (None, [TILL])
+            with pytest.raises(Rejected, match="unless it searches"):
+                await shop.query_transfers(TransferQuery())
 
     run_scenario(scenario)
