@@ -30,7 +30,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: gateway
-          image: raftpay:0.2.0
+          image: raftpay:0.3.0
           args:
             - serve
             - --listen=0.0.0.0:7300
