@@ -64,9 +64,9 @@ def _compare(training: list[Path], held_out: list[Path], table_path: Path) -> No
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.doctor", description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("bench-out/doctor"), help="the folder of the runs")
-    parser.add_argument("--training", type=int, default=20, metavar="RUNS", help="of 6 minutes each")
-    parser.add_argument("--held-out", type=int, default=18, metavar="RUNS", help="of 7 minutes each")
-    parser.add_argument("--jobs", type=int, default=4, help="clusters side by side")
+    parser.add_argument("--training", type=int, default=15, metavar="RUNS", help="of 7 minutes each")
+    parser.add_argument("--held-out", type=int, default=9, metavar="RUNS", help="of 9 minutes each")
+    parser.add_argument("--jobs", type=int, default=3, help="clusters side by side")
     parser.add_argument("--calm", type=float, metavar="MINUTES")
     asked = parser.parse_args()
     asked.out.mkdir(parents=True, exist_ok=True)

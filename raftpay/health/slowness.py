@@ -114,7 +114,7 @@ def slow_nodes(moment: Moment, model: Tree, lasting: Sequence[Finding]) -> Itera
             evidence=_link_evidence(window, verdict, peer)
             if cause in _LINK_CAUSES
             else _own_evidence(moment, window, verdict, since_s),
-            effect=_effect(moment, name, since_s),
+            effect=_effect(moment, verdict, since_s),
             advice=advice,
             explanation=model.explain(signals),
         )
@@ -153,9 +153,9 @@ def _link_evidence(window: Window, verdict: Verdict, only: str) -> str:
     own = {ends[ends[0] == name]: window.links[ends] for ends in window.links_of(name) if not only or only in ends}
     others = [link for link in window.links.values() if verdict.node and all(link is not bad for bad in own.values())]
     if verdict.cause is Cause.LOSSY_LINK:
-        lossy = ", ".join(f"{link.loss * WINDOW_S:.0f} with {peer}" for peer, link in own.items())
-        rest = f" On the other links: {(typical(link.loss for link in others) or 0) * WINDOW_S:.0f}." if others else ""
-        return f"Of {name}'s last {WINDOW_S:.0f} seconds, these had a wait for a lost packet: {lossy}.{rest}"
+        lossy = ", ".join(f"{link.loss:.0%} to {peer}" for peer, link in own.items())
+        rest = f" On the other links it is {typical(link.loss for link in others) or 0:.0%}." if others else ""
+        return f"The share of recent seconds in which {name} waited for a lost packet is {lossy}.{rest}"
     trips = ", ".join(
         f"{span(link.round_trip_s)} to {peer} (at best {span(link.usual_s)})" for peer, link in own.items()
     )
@@ -167,7 +167,8 @@ def _paying(moment: Moment, first_s: float, last_s: float) -> list[Sample]:
     return [sample for node in moment.nodes for sample in node.between(first_s, last_s) if sample.commits]
 
 
-def _effect(moment: Moment, name: str | None, since_s: float) -> str:
+def _effect(moment: Moment, verdict: Verdict, since_s: float) -> str:
+    name, cause = verdict
     now_s = typical(sample.commit_s for sample in _paying(moment, moment.time_s - WINDOW_S / 2, moment.time_s))
     before_s = typical(sample.commit_s for sample in _paying(moment, 0, since_s - 1))
     leader = moment.leader
@@ -177,9 +178,14 @@ def _effect(moment: Moment, name: str | None, since_s: float) -> str:
         taken = f"A commit takes {span(now_s)}" + ("." if before_s is None else f"; it took {span(before_s)} before.")
     if name is None or leader is None:
         return taken
-    if leader.name == name:
+    if leader.name == name and cause is Cause.STARVED_CPU:
+        # A commit is timed from when the leader has read the request.
+        waits_s = typical(sample.loop_delay_max_s for sample in moment.recent(leader, WINDOW_S / 2)) or 0.0
+        return f"{name} leads, so every payment waits up to {span(waits_s)} until it is read. {taken}"
+    if leader.name == name and cause in _LINK_CAUSES:
         return f"{name} leads, so every payment passes through it. {taken}"
-    return f"Payments do not wait for {name} while a majority is faster; they may if another node fails. {taken}"
+    disk = "'s disk" if cause is Cause.SLOW_DISK else ""
+    return f"Payments do not wait for {name}{disk} while a majority is faster; they may if another node fails. {taken}"
 
 
 def slow_cluster(moment: Moment) -> Iterator[Finding]:
@@ -199,23 +205,25 @@ def slow_cluster(moment: Moment) -> Iterator[Finding]:
         cause, evidence = Cause.UNKNOWN, "The load has not grown, and no node's disk, processor or links stand out."
     else:
         return
-    since_s = moment.time_s - _SLOW_FOR_S / 2
-    if slower is not None and (leader := moment.leader) is not None:
-        since_s = moment.since(leader, lambda sample: (sample.commit_s or slower[0]) > 2 * slower[1]) or since_s
+    explanation = ["the model finds no node worse than the others"]
+    node = moment.leader or moment.nodes[0]
+    if slower is not None:
+        since_s = moment.since(node, lambda sample: (sample.commit_s or slower[0]) > 2 * slower[1])
+        explanation.append(f"commits against before: {figure(slower[0] / slower[1])}, above {_SLOWER_MIN:g}")
+    else:
+        since_s = moment.since(
+            node, lambda one: 2 * one.stalled > _ALL_STALLED or 2 * (one.fsync_max_s or 0.0) > _ALL_FSYNC_S
+        )
+    since_s = min(since_s or moment.time_s, moment.time_s - _SLOW_FOR_S / 2)
     yield Finding(
         node=None,
         cause=cause,
         title="payments are slow" if cause is Cause.UNKNOWN else f"{where} {_TITLES[cause]}",
         since_s=since_s,
         evidence=evidence,
-        effect=_effect(moment, None, since_s),
+        effect=_effect(moment, Verdict(None, cause), since_s),
         advice=_ADVICE.get(cause, "Read the leader's log. For a bug report, run `raftpay doctor --bundle`."),
-        explanation=["the model finds no node worse than the others"]
-        + (
-            []
-            if slower is None
-            else [f"commits against before: {figure(slower[0] / slower[1])}, above {_SLOWER_MIN:g}"]
-        ),
+        explanation=explanation,
     )
 
 

@@ -121,6 +121,19 @@ def test_a_finding_has_its_beginning_its_evidence_and_its_effect():
     assert "round trip" in " ".join(finding.explanation)
 
 
+def test_a_starved_leader_delays_payments_before_their_commit_is_timed():
+    (finding,) = Story().change("n1", stalled=0.8, loop_delay_max_s=0.09).diagnosis().findings
+
+    assert "every payment waits up to 90 ms" in finding.effect
+
+
+def test_a_slow_machine_is_named_with_its_beginning():
+    (finding,) = Story().change(ALL, stalled=0.8).diagnosis().findings
+
+    assert finding.title == "the machine is starved of processor time"
+    assert finding.since_s == pytest.approx(START_S + 80, abs=2)
+
+
 def test_two_sick_nodes_of_five_are_both_found():
     story = Story(nodes=5).change("n2", **SLOW_FSYNC).delay("n4")
 
