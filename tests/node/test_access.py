@@ -292,6 +292,8 @@ def test_a_role_may_be_limited_to_accounts_of_a_prefix(tmp_path: Path) -> None:
                 assert (await shop.status()).is_voter
                 seen = await shop.lookup_transfers(["t1", "foreign", "other"])
                 assert [transfer is not None for transfer in seen] == [True, True, False]
+                back = await shop.create_transfer(Transfer("back", "", "", None, flags=REVERSAL, target_id="other"))
+                assert back.result.wire_name == "reversed_transfer_not_found"
 
                 closing = Transfer("close", "shop:till", "bank:a", 0, flags=PENDING | TransferFlag.CLOSING_CREDIT)
                 for call, complaint in (
@@ -299,10 +301,6 @@ def test_a_role_may_be_limited_to_accounts_of_a_prefix(tmp_path: Path) -> None:
                     (shop.create_account(Account("shop:mint", "EUR")), "'shop:mint' could be overdrawn"),
                     (shop.create_transfer(Transfer("t2", "bank:a", "shop:till", 1)), "uses 'bank:a'"),
                     (shop.create_transfer(closing), "uses 'bank:a'"),
-                    (
-                        shop.create_transfer(Transfer("back", "", "", None, flags=REVERSAL, target_id="foreign")),
-                        "does not name the account that it uses",
-                    ),
                     (shop.lookup_accounts(["shop:till", "bank:a"]), "uses 'bank:a'"),
                     (shop.account_transfers(AccountQuery("bank:a")), "uses 'bank:a'"),
                     (shop.account_transfers(AccountQuery(ACTS)), "uses 'raftpay acts'"),

@@ -68,7 +68,12 @@ def test_garbage_gets_one_error_and_is_hung_up_on(
 
             response = await hung_up_with(client, sent)
 
-            assert response == [1, 0, {"code": "protocol", "message": expected, "leader": None}, None]
+            assert response == [
+                1,
+                0,
+                {"code": "protocol", "message": expected, "leader": None, "reason": "", "field": ""},
+                None,
+            ]
             assert await works(cluster, cluster.nodes["n1"])
 
     run_scenario(scenario)
@@ -141,9 +146,7 @@ def test_an_unknown_method_is_named_with_those_there_are(run_cluster: RunCluster
             code, message = await client.refusal("pay", 1)
 
             assert code == "method_not_found"
-            assert message.startswith(
-                "there is no method 'pay'; there are create_accounts, create_transfers, operate, "
-            )
+            assert message.startswith("there is no method 'pay'; there are create_accounts, create_transfers, ")
 
     run_scenario(scenario)
 
@@ -160,6 +163,8 @@ def test_a_message_over_the_limit_is_hung_up_on(run_cluster: RunCluster) -> None
                 "code": "protocol",
                 "message": "a message is longer than 4096 bytes: send fewer events or ids in one request",
                 "leader": None,
+                "reason": "",
+                "field": "",
             }
 
     run_scenario(scenario)
@@ -182,6 +187,8 @@ def test_a_client_too_many_is_told_so_and_takes_no_place(run_cluster: RunCluster
                 "code": "overloaded",
                 "message": "2 clients are connected already (connections_max); try another node",
                 "leader": None,
+                "reason": "",
+                "field": "",
             }
             assert await works(cluster, node)
 
