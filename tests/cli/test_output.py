@@ -52,10 +52,13 @@ QUESTIONS = {
     ("node", "ready"),
     ("node", "live"),
     ("sim",),
+    ("search",),
+    ("tail",),
+    ("transaction", "show"),
 }
 # These last; how they end is tried in test_up.py, test_demo.py and tests/drills.
 DRILLS = {("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site")}
-LASTING = {("node", "run"), ("demo",), *DRILLS}
+LASTING = {("node", "run"), ("demo",), ("serve",), ("relay",), *DRILLS}
 # A lost token would be lost for ever, so it is printed first; `access remove` needs TLS and is tried in test_access.py.
 ACCESS = {("access", "add"), ("access", "remove")}
 # Made by the function that makes `account freeze`, `local kill` and `standby promote`, with another verb.
@@ -78,10 +81,15 @@ CHANGES = [
     "account load town/accounts.csv",
     "transfer create bank alice 1.00",
     "bench run single --seconds 0.1 --accounts 2 --yes",
+    "transaction create --id sale --leg bank alice 1.00",
+    "transaction reverse sale",
+    "transaction load sale.jsonl",
+    "account update alice --metadata tier=gold",
     "account freeze alice",
     "pay town/payments.csv",
     "member add n9 --peer 127.0.0.1:1 --client 127.0.0.1:2",
     "member remove n9",
+    "member lead n2",
     "found",
     "local kill n1",
     "node rebuild --name n1",
@@ -166,6 +174,8 @@ def test_what_has_changed_something_ends_with_0_though_the_disk_is_full(full: in
     prepared = LocalCluster("raftpay-data", settings=QUICK)
     prepared.open()
     prepared.stop()
+    leg = {"debit_account": "bank", "credit_account": "alice", "amount_minor": 1}
+    Path("sale.jsonl").write_text(json.dumps({"transaction": {"id": "loaded", "legs": [leg]}}))
     try:
         for words in CHANGES:
             if words.startswith("recover plan"):

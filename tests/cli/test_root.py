@@ -135,6 +135,8 @@ def test_commands_that_only_talk_to_nodes_need_no_server() -> None:
         "init",
         "cert",
         "sim",
+        "serve",
+        "relay",
     ]
     assert (needing, len(refused)) == (str(sorted(expected)), len(expected))
     assert all("pip install '.[server]'" in line for line in [*refused, node_run])

@@ -355,7 +355,7 @@ def test_steady_payments_overtake_a_full_batch_but_do_not_starve_it(
                     submit(Collected(), f"t{shop}")
 
             # So one is waiting whenever a command has ended.
-            leader.replica.machine.on_applied = pay_once_more
+            leader.replica.machine.on_applied.append(pay_once_more)
             submit(bulk, *(f"b{i}" for i in range(16)))
             pay_once_more()
             await until(lambda: bulk.responses)
