@@ -12,7 +12,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill test check bench bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge faults check-deploy museum reference format lock test-versions clean
+.PHONY: demo drill test check bench bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -90,6 +90,11 @@ sanitize: .venv
 judge: .venv
 	$(BIN)/python -m tests.payments.pay_judge --for $(SOAK_SECONDS)
 	$(BIN)/python -m tests.payments.iso20022.message_story --for $(SOAK_SECONDS)
+
+# A real Spark computes the trial balance from an export. It needs Java 17; the first run fetches pyspark (500 MB).
+spark: .venv
+	test -d .venv/spark || $(BIN)/python -m pip install --quiet --disable-pip-version-check --target .venv/spark 'pyspark>=4,<5'
+	PYTHONPATH=.venv/spark $(BIN)/python -m tests.export.spark
 
 # Real processes under faults for so long, and after that some minutes of kills at each step of what changes the disk, and of upkeep. As root all kinds of faults.
 faults: .venv

@@ -27,7 +27,7 @@ def nanoseconds(text: str) -> int:
 def period(begin: str | None, end: str | None) -> Period:
     """From `begin` to before `end`; if `end` is a date, that whole day is included. Raises BadParameter."""
     first = 0 if begin is None else _in_range(_read(begin, "'--from'").start)
-    behind = TIME_MAX + 1 if end is None else min(_read(end, "'--to'").end, TIME_MAX + 1)
+    behind = TIME_MAX + 1 if end is None else period_end(end, "'--to'")
     if behind <= first:
         raise click.BadParameter(
             f"--from {begin or '1970-01-01'} --to {end} is an empty period: --to must be later (a date includes that "
@@ -35,6 +35,11 @@ def period(begin: str | None, end: str | None) -> Period:
             param_hint="'--to'",
         )
     return Period(first, behind - 1)
+
+
+def period_end(text: str, option: str) -> int:
+    """The instant as ledger time; for a date, the start of the next day. Raises BadParameter."""
+    return min(_read(text, option).end, TIME_MAX + 1)
 
 
 def _read(text: str, option: str | None) -> Time:

@@ -36,6 +36,7 @@ SECTIONS: Final = {
         "search": "Find transfers by reference or metadata.",
         "tail": "Print the ledger's events as they happen.",
         "sql": "Query the whole history in SQL (read-only).",
+        "export": "Write the history as Parquet tables for Spark, Trino or DuckDB.",
     },
     "Cluster": {
         "up": "Run a local cluster of three or five nodes.",

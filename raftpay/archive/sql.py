@@ -65,14 +65,14 @@ def ask(root: Path, manifests: Sequence[Manifest], query: str, recent: Sequence[
     )
     files = [str(root / name) for manifest in manifests for name in manifest.file_names]
     try:
-        _keep_answers_right(connection)
+        keep_answers_right(connection)
         # From here on DuckDB can open no other file, and none of these settings can be changed. That comes before the
         # query is parsed: DuckDB 1.4.0 reads files while it parses IMPORT DATABASE.
         connection.execute(f"SET allowed_paths = [{', '.join(map(quoted, files))}]")
         connection.execute("SET enable_external_access = false")
         connection.execute("SET lock_configuration = true")
         tree = _parsed(connection, query)
-        _load(connection, recent)
+        load_recent(connection, recent)
         # First without the files, whose scans DuckDB 2.0 cannot describe in a plan. The types are the same.
         for view in (*views(root, ()), segments_view(manifests)):
             connection.execute(view)
@@ -116,7 +116,7 @@ def _as_utc(cell: Value) -> Value:
     return cell.replace(tzinfo=UTC) if isinstance(cell, datetime) else cell
 
 
-def _keep_answers_right(connection: "DuckDBPyConnection") -> None:
+def keep_answers_right(connection: "DuckDBPyConnection") -> None:
     """Make answers independent of this machine's time zone, and turn off the optimizer that merges equal parts of a
     query: with it, DuckDB 2.0.1 sums the postings of all accounts under one of them.
     """
@@ -127,7 +127,7 @@ def _keep_answers_right(connection: "DuckDBPyConnection") -> None:
         connection.execute(f"SET disabled_optimizers = {quoted(wrong)}")
 
 
-def _load(connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns]) -> None:
+def load_recent(connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns]) -> None:
     """Create a table of recent rows for each kind of rows."""
     for table in TABLES:
         columns = ", ".join(("row BIGINT", *(f"{name} {kind}" for name, kind in column_types(table).items())))

@@ -12,6 +12,8 @@ from packaging.version import Version
 import raftpay
 from raftpay import Account, AccountsQuery, Change, Client, Rejected, Transaction, Transfer, TransferQuery
 from raftpay.sim.mirror import Mirror
+from raftpay_cli.root import run
+from tests.export.ledgers import balances_of, by_duckdb, by_pyarrow
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, Release, finish
 from tests.releases.user import BULK
 
@@ -172,6 +174,8 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
         nodes.kill("n3")
     nodes.stop_node("n1")
     nodes.stop_node("n2")
+    export = ["export", "--to", str(folder / "export")]
+    assert run([*export, "--data", str(nodes.config.nodes["n1"].data)]) in (0, 8)
 
     nodes.run(PRESENT)
     nodes.wait_ready(timeout_s=DEADLINE_S)
@@ -183,6 +187,10 @@ def test_what_a_release_stored_opens_and_its_scripts_go_on(
     assert (found, early, late) == (stored, RESULTS, RESULTS)
     assert credited(nodes, "staff") == 700
     assert lost(release, shapes(answers, "old-"), shapes(new_answers, "new-")) == []
+    assert run([*export, "--config", str(nodes.config_path)]) == 0
+    with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
+        balances = balances_of(client.list_accounts(AccountsQuery()).items)
+    assert by_pyarrow(folder / "export") == by_duckdb(folder / "export") == balances
     if release.rolls:
         (late_answers,) = old.run(folder, script(folder, "mixed-"))
         del answers[SQL]

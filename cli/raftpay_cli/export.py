@@ -1,0 +1,148 @@
+"""`raftpay export --to FOLDER`: the history as Parquet tables for query engines."""
+
+import time
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import asdict
+from pathlib import Path
+from typing import Final
+
+import click
+
+from raftpay.errors import ConfigError, Rejected
+from raftpay.ledger.types import TIME_MAX
+from raftpay.ops import export as exporting
+from raftpay.ops.archives import data_directory
+from raftpay.ops.export_sources import Source, backup_source, node_source
+from raftpay.ops.probe import PATIENCE_S
+from raftpay.recovery.backups import open_backups
+from raftpay_cli.backup import identity_option, tell_damage
+from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.foundings import founding_number
+from raftpay_cli.output import emit, facts, moment, say
+from raftpay_cli.periods import period_end
+from raftpay_cli.settings import Settings
+
+_PROGRESS_EVERY_S: Final = 5.0
+
+
+@click.command(cls=Command)
+@click.option("--to", "target", required=True, metavar="FOLDER", help="A folder, or s3://BUCKET/PREFIX.")
+@click.option(
+    "--until",
+    metavar="TIME",
+    help="The last day, inclusive; or an instant, exclusive. UTC if no zone is given. [default: all that is committed]",
+)
+@click.option(
+    "--node", metavar="NAME", help="The node whose files to read. [default: the leader, else the most recent]"
+)
+@click.option(
+    "--data",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIR",
+    help="Read this data directory, or a copy of one, and ask no node.",
+)
+@click.option("--from", "url", metavar="URL", help="Read the backup there, and ask no node.")
+@identity_option
+@click.option(
+    "--founding", metavar="HEX", help="With --from: a bootstrap id of `backup list`. [default: the active cluster's]"
+)
+@pass_settings
+def export(
+    settings: Settings,
+    target: str,
+    until: str | None,
+    node: str | None,
+    data: Path | None,
+    url: str | None,
+    identity: Path | None,
+    founding: str | None,
+) -> int:
+    """Write the committed history as Parquet tables, partitioned by day, for Spark, Trino or DuckDB.
+
+    Reads a node's files, whether or not it runs, or a backup. Each run adds what is new. It is safe to interrupt, and
+    to run twice at once. The tables are transfers, accounts, transactions and account_changes; they are not encrypted.
+    See docs/guides/export.md.
+
+    Exits with 1 if the target has another ledger, or this one from before a restore; with 8 if recent transfers may be
+    missing.
+
+    \b
+    raftpay export --to history
+    raftpay export --to s3://lake/ledger --from s3://backups/ledger --until 2026-01-31
+    """
+    if sum(option is not None for option in (node, data, url)) > 1:
+        raise click.UsageError("--node, --data and --from exclude each other")
+    if url is None and (identity is not None or founding is not None):
+        raise click.UsageError("--identity and --founding are for a backup: add --from")
+    until_ns = TIME_MAX + 1 if until is None else period_end(until, "'--until'")
+    doubts, is_current = list[str](), False
+    if url is not None:
+        opening = _backup(settings, url, identity, founding)
+    elif data is not None:
+        opening = node_source(data, None)
+    else:
+        view = settings.view(timeout_s=PATIENCE_S)
+        opening = node_source(data_directory(view, settings.data_directories(), node), view.leader)
+        is_current = view.leader is not None
+        if not is_current:
+            doubts.append("No leader answered: other nodes may have later transfers.")
+    store = exporting.open_target(target)
+    with opening as source:
+        done = exporting.export(source, store, until_ns, _progress())
+        doubts.append(source.doubt)
+    _show(done, is_json=settings.is_json)
+    if done.until_ns > min(until_ns, source.until):
+        say("The target was already exported beyond that point. Rows are never removed from it.")
+    if done.until_ns >= until_ns:
+        return ExitCode.OK
+    if until is not None:
+        ends = f"The history here ends at {moment(done.until_ns)}, before --until."
+        if is_current:
+            say(ends)
+        else:
+            doubts.append(ends)
+    if not any(doubts):
+        return ExitCode.OK
+    say(" ".join((*filter(None, doubts), "A later run adds what is missing.")))
+    return ExitCode.INCOMPLETE
+
+
+def _backup(
+    settings: Settings, url: str, identity: Path | None, founding: str | None
+) -> AbstractContextManager[Source]:
+    """It needs no cluster file, unless there are backups of several clusters."""
+    backups, founding_id = open_backups(url, identity), None if founding is None else founding_number(founding)
+    histories = backups.histories(is_whole=False)
+    ids = sorted({history.cluster_id for history in histories if founding_id in (None, history.founding_id)})
+    if not ids:
+        raise Rejected(f"there is no such backup at {url}. `raftpay backup list` shows what is there")
+    if len(ids) > 1 and settings.config is None:
+        raise ConfigError(f"there are backups of {', '.join(ids)}. Choose one with --config or --founding")
+    cluster_id = ids[0] if settings.config is None else settings.cluster().cluster_id
+    history = backups.history(cluster_id, founding_id, is_whole=False)
+    tell_damage(backups)
+    say(f"Rebuilding the ledger of {cluster_id} up to entry {history.end:,}")
+    return backup_source(backups, history, say)
+
+
+def _progress() -> Callable[[exporting.Exported], None]:
+    told_s = time.monotonic()
+
+    def tell(done: exporting.Exported) -> None:
+        nonlocal told_s
+        if time.monotonic() - told_s >= _PROGRESS_EVERY_S:
+            told_s = time.monotonic()
+            say(f"{done.rows['transfers']:,} transfers written, up to {moment(done.until_ns)}")
+
+    return tell
+
+
+def _show(done: exporting.Exported, *, is_json: bool) -> None:
+    lines = [
+        ("complete up to", moment(done.until_ns)),
+        *((f"new {table.replace('_', ' ')}", f"{count:,}") for table, count in done.rows.items()),
+        ("new files", f"{done.files:,}"),
+    ]
+    emit(asdict(done), is_json=is_json, table=lambda: [facts(lines)])

@@ -1,0 +1,245 @@
+"""Exports the history to a folder or a bucket as Parquet tables. It needs no lock, and replaces nothing.
+
+1. An export is a sequence of steps. Each takes the next rows and accounts of one segment.
+2. A step is recorded in `_steps/` before its first file is written. Objects are created only once, so of two runs one
+   decides what the step has, and the other follows.
+3. The names and rows of a step's files follow from its record, and a file appears whole or not at all. So any run can
+   finish any step, and no row is ever in two files.
+4. A finished step is recorded in `_done/`. Only then may the next one begin.
+5. A run adds to a step only if its source has the same rows as the source of that step.
+"""
+
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from raftpay.archive.columns import ACCOUNTS, SegmentColumns
+from raftpay.archive.export_tables import EXPORTED_TABLES, day_files, ends_before, fingerprint
+from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected
+from raftpay.ledger.types import TIME_MAX
+from raftpay.ops.export_sources import Source
+from raftpay.recovery.blocks import listed
+from raftpay.recovery.store import FolderStore, Store, check_put_new, left_over, open_store
+
+FORMAT_VERSION: Final = 1
+# Query engines skip names that begin with an underscore.
+_STEPS: Final = "_steps"
+_DONE: Final = "_done"
+# Names count down from it, so that a listing begins with the newest record.
+_NUMBER_MAX: Final = 10**12 - 1
+_RECORD: Final = re.compile(r"[0-9]{12}\.json")
+_ELSEWHERE: Final = "Export to a new folder or prefix"
+
+
+class Step(Struct, frozen=True, kw_only=True):
+    """cluster_id, first_founding, lineage: as in `Source`. rows, accounts: the first number, and that after the last.
+
+    fingerprint: of the segment up to there. until_ns: once the step is done, the export has everything that was entered
+    before this time. until: the same for people, rounded down to microseconds. source_ns: how far its source reached.
+    """
+
+    version: int = FORMAT_VERSION
+    number: int
+    cluster_id: str
+    first_founding: int
+    lineage: int
+    segment: int
+    rows: tuple[int, int]
+    accounts: tuple[int, int]
+    fingerprint: str
+    until_ns: int
+    until: str
+    source_ns: int
+
+
+@dataclass(slots=True)
+class Exported:
+    """until_ns: as in `Step`; 0 if nothing is exported. files, rows: what this run has added; the rows by table."""
+
+    until_ns: int = 0
+    files: int = 0
+    rows: dict[str, int] = field(default_factory=lambda: dict.fromkeys(EXPORTED_TABLES, 0))
+
+
+def open_target(target: str) -> Store:
+    """target: a folder, which is created if its parent exists, or a URL. Raises ConfigError."""
+    if re.match("s3://[^/]|file:///", target):
+        return open_store(target)
+    if not target or re.match("[A-Za-z][A-Za-z0-9]*:/", target):
+        raise ConfigError(f"found {target!r} as the export's target, expected a folder or s3://BUCKET/PREFIX")
+    folder = Path(target)
+    try:
+        folder.mkdir(exist_ok=True)
+    except OSError as error:
+        raise ConfigError(
+            f"the folder {folder} cannot be created: {error.strerror}. Check the path, and that its volume is mounted"
+        ) from error
+    return FolderStore(folder)
+
+
+def export(
+    source: Source, store: Store, until_ns: int = TIME_MAX + 1, on_step: Callable[[Exported], None] = lambda _: None
+) -> Exported:
+    """Add what the store lacks of the history before that time. on_step: told the result so far.
+
+    Raises Rejected if the store has anything but this ledger's export; ConfigError, StorageError.
+    """
+    run = _Run(source, store)
+    step = _newest_step(store)
+    if step is None or run.has_rows_of(step):
+        check_put_new(store)
+        for name in left_over(store, time.time_ns()):
+            store.remove(name)
+        if step is not None:
+            run.finish(step)
+        while (step := run.try_begin(step, until_ns)) is not None:
+            run.finish(step)
+            on_step(run.exported)
+    done = _newest(store, _DONE)
+    run.exported.until_ns = 0 if done is None else done.until_ns
+    return run.exported
+
+
+class _Run:
+    """Holds one segment at a time."""
+
+    def __init__(self, source: Source, store: Store) -> None:
+        self._source, self._store, self.exported = source, store, Exported()
+        self._held: SegmentColumns | None = None
+
+    def _segment(self, number: int) -> SegmentColumns:
+        if self._held is None or self._held.number != number:
+            self._held = None
+            self._held = self._source.segment(number)
+        return self._held
+
+    def has_rows_of(self, step: Step) -> bool:
+        """False if the source is too old for the step. Raises Rejected if it has another history."""
+        source = self._source
+        if step.cluster_id != source.cluster_id or len({step.first_founding, source.first_founding} - {0}) > 1:
+            raise Rejected(
+                f"the target has the export of another ledger: {step.cluster_id} with the bootstrap id "
+                f"{step.first_founding:x}, not {source.cluster_id} with {source.first_founding:x}. {_ELSEWHERE}"
+            )
+        if step.lineage != source.lineage:
+            raise Rejected(
+                "a restore or a recovery lies between the export in the target and this ledger, so one may have "
+                f"payments that the other has lost. {_ELSEWHERE}, and keep the old export for comparison"
+            )
+        if step.segment <= source.last_segment:
+            segment = self._segment(step.segment)
+            rows_end, accounts_end = _ends(segment)
+            if step.rows[1] <= rows_end and step.accounts[1] <= accounts_end:
+                if step.fingerprint != fingerprint(segment, rows_end=step.rows[1], accounts_end=step.accounts[1]):
+                    raise _forked(step)
+                return True
+        if source.until >= step.source_ns:
+            raise _forked(step)
+        return False
+
+    def try_begin(self, last: Step | None, until_ns: int) -> Step | None:
+        """Record the step after the last one, or find that of another run. None if this source has nothing to add."""
+        step = self._next(last, until_ns)
+        if step is None or self._store.put_new(_name(_STEPS, step.number), msgspec.json.encode(step)):
+            return step
+        step = _read(self._store, _name(_STEPS, step.number))
+        return step if self.has_rows_of(step) else None
+
+    def _next(self, last: Step | None, until_ns: int) -> Step | None:
+        source, reached_ns = self._source, 0 if last is None else last.until_ns
+        segment = self._segment(0 if last is None else last.segment)
+        row, account = _firsts(segment) if last is None else (last.rows[1], last.accounts[1])
+        # A segment may have nothing but refusals.
+        while (row, account) == _ends(segment) and segment.number < source.last_segment:
+            segment = self._segment(segment.number + 1)
+        rows_end, accounts_end = map(max, ends_before(segment, until_ns), (row, account))
+        until_ns = max(reached_ns, min(until_ns, segment.time + 1, source.until))
+        if (rows_end, accounts_end, until_ns) == (row, account, reached_ns):
+            return None
+        return Step(
+            number=0 if last is None else last.number + 1,
+            cluster_id=source.cluster_id,
+            first_founding=source.first_founding,
+            lineage=source.lineage,
+            segment=segment.number,
+            rows=(row, rows_end),
+            accounts=(account, accounts_end),
+            fingerprint=fingerprint(segment, rows_end=rows_end, accounts_end=accounts_end),
+            until_ns=until_ns,
+            until=_iso(until_ns),
+            source_ns=source.until,
+        )
+
+    def finish(self, step: Step) -> None:
+        """Write the files that the step lacks."""
+        source, store, exported = self._source, self._store, self.exported
+        if not store.has(_name(_DONE, step.number)):
+            segment, rows, accounts = self._segment(step.segment), range(*step.rows), range(*step.accounts)
+            for file in day_files(segment, source.account_ids, source.currencies, rows=rows, accounts=accounts):
+                if store.put_new(f"{file.table}/day={file.day}/{step.number:012d}.parquet", file.data):
+                    exported.files += 1
+                    exported.rows[file.table] += file.rows
+            store.put_new(_name(_DONE, step.number), msgspec.json.encode(step))
+        exported.until_ns = step.until_ns
+
+
+def _firsts(segment: SegmentColumns) -> tuple[int, int]:
+    return segment.transfers.first, segment.tables[ACCOUNTS.name].first
+
+
+def _ends(segment: SegmentColumns) -> tuple[int, int]:
+    return segment.transfers.last, segment.tables[ACCOUNTS.name].last
+
+
+def _forked(step: Step) -> Rejected:
+    return Rejected(
+        f"the export in the target has other rows up to {step.until} than this ledger: one of them comes from older "
+        f"copies or clones of the disks. Find out which has the real payments. {_ELSEWHERE}"
+    )
+
+
+def _iso(time_ns: int) -> str:
+    seconds, rest_ns = divmod(time_ns, 10**9)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{rest_ns // 1000:06d}Z"
+
+
+def _name(folder: str, number: int) -> str:
+    return f"{folder}/{_NUMBER_MAX - number:012d}.json"
+
+
+def _newest_step(store: Store) -> Step | None:
+    """Raises Rejected if there are tables without a record of their rows."""
+    # Before the records, because another run may be beginning.
+    found = [f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table, limit=1)]
+    step = _newest(store, _STEPS)
+    if step is None and found:
+        raise Rejected(
+            f"the target has {found[0]}, but no {_STEPS}/ that says which rows are exported. {_ELSEWHERE}, or put "
+            f"{_STEPS}/ back"
+        )
+    return step
+
+
+def _newest(store: Store, folder: str) -> Step | None:
+    name = next((name for name, _ in listed(store, folder, page=8) if _RECORD.fullmatch(name)), None)
+    return None if name is None else _read(store, f"{folder}/{name}")
+
+
+def _read(store: Store, name: str) -> Step:
+    try:
+        record = msgspec.json.decode(store.get(name) or b"", type=dict[str, object])
+        if (version := record.get("version")) != FORMAT_VERSION:
+            raise FormatVersionError(
+                f"{name} in the target: format version {version} found, {FORMAT_VERSION} expected. Use the release "
+                "that wrote it, or a newer one"
+            )
+        return msgspec.convert(record, Step)
+    except msgspec.DecodeError as error:
+        raise CorruptionError(f"{name} in the target is damaged: {error}. {_ELSEWHERE}") from error
