@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import uvloop
@@ -38,6 +38,19 @@ def decoded(encoded: bytes) -> list[list[Transfer]]:
     return calls
 
 
+def as_transactions(call: list[Transfer], legs: int) -> list["raftpay.Transaction"]:
+    """Each has the id of its first transfer, and names its legs itself."""
+    unnamed = [msgspec.structs.replace(transfer, id="", flags=0) for transfer in call]
+    return [raftpay.Transaction(call[first].id, unnamed[first : first + legs]) for first in range(0, len(call), legs)]
+
+
+def disk_bytes(cluster: LocalCluster, folder: Path) -> tuple[int, int]:
+    """How much all nodes have written so far, and the size of their sealed history with its index."""
+    usages = [cluster.wait_answer(name).usage for name in cluster.names]
+    kept = [path for name in ("archive", "index") for path in folder.glob(f"**/{name}/**/*") if path.is_file()]
+    return sum(usage.written_bytes for usage in usages if usage is not None), sum(path.stat().st_size for path in kept)
+
+
 def nodes_s(cluster: LocalCluster) -> float:
     usages = [cluster.wait_answer(name).usage for name in cluster.names]
     return sum(usage.processor_s for usage in usages if usage is not None)
@@ -53,13 +66,17 @@ def wait_quiet(cluster: LocalCluster) -> float:
             return used_s
 
 
-async def send(addresses: list[str], calls: list[list[Transfer]], tasks: int, untimed: int) -> tuple[float, bytes]:
-    """Returns the seconds that the calls after the first `untimed` took, and the result numbers of all."""
+async def send(addresses: list[str], calls: list[list[Any]], tasks: int, untimed: int) -> tuple[float, bytes]:
+    """Returns the seconds that the calls after the first `untimed` took, and the result numbers of all.
+
+    calls: each has transfers, or transactions.
+    """
     numbers = [b""] * len(calls)
 
     async def pay(places: Iterator[int]) -> None:
         for place in places:
-            numbers[place] = (await client.create_transfers(calls[place])).numbers
+            create = client.create_transfers if isinstance(calls[place][0], Transfer) else client.create_transactions
+            numbers[place] = (await create(calls[place])).numbers
 
     async with AsyncClient(addresses, deadline_s=DEADLINE_S, silence_s_max=DEADLINE_S) as client:
         for places in (iter(range(untimed)), iter(range(untimed, len(calls)))):
@@ -84,14 +101,18 @@ def main() -> None:
         uvloop.run(open_accounts(cluster.addresses, pickle.load(sys.stdin.buffer)))
         reply((Path(raftpay.__file__).parents[1], native.IS_COMPILED))
         while turn := pickle.load(sys.stdin.buffer):
-            encoded, tasks, untimed, rest_s = turn
-            calls = decoded(encoded)
+            if turn == "disk":
+                reply(disk_bytes(cluster, Path(sys.argv[1])))
+                continue
+            encoded, tasks, untimed, rest_s, legs = turn
+            calls: list[list[Any]] = [as_transactions(call, legs) if legs else call for call in decoded(encoded)]
             gc.collect()
             gc.freeze()
             before_s, own_s = nodes_s(cluster), time.process_time()
             seconds, numbers = uvloop.run(send(cluster.addresses, calls, tasks, untimed))
             own_s = time.process_time() - own_s
             del calls
+            numbers = bytes(number for number in numbers for _ in range(legs)) if legs else numbers
             time.sleep(rest_s)
             used_s = wait_quiet(cluster) - before_s
             reply((seconds, used_s, own_s, numbers, cluster.wait_answer(cluster.wait_leader()).pendings))

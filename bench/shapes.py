@@ -2,11 +2,12 @@
 
 batches: each shape against ordinary transfers, in batches of 8,190, one at a time. `ordinary` has random UUIDs and
 references, like the shapes; `headline` is the load `bulk`, with short ascending ids and no references.
+features: transfers with three pairs of metadata, and transactions of three legs, against ordinary transfers.
 tasks: 64 tasks on one client with a chain of three each, against the same with single transfers.
 holds: cards on a cluster with a million open holds, against one with as many ordinary transfers.
-release: this source against the one given with --against, each with its own client and nodes.
+release: this source against the one given with --against, each with its own client and nodes; also bytes on disk.
 
-Rates count every answered transfer, and every result is checked. Processor times include what the nodes do after a
+Rates count every answered transfer or leg, and every result is checked. Processor times include what the nodes do after a
 turn, such as sealing; on a busy machine, trust only those. It takes about three minutes on two quiet cores.
 """
 
@@ -34,7 +35,7 @@ from raftpay.drills.judge import wrong_results
 from raftpay.ledger import BATCH_EVENTS_MAX, Account
 
 HERE: Final = Path(__file__).resolve().parents[1]
-PARTS: Final = ("release", "batches", "tasks", "holds")
+PARTS: Final = ("release", "batches", "features", "tasks", "holds")
 # Calls in a turn: each takes a second or two.
 BATCH_CALLS: Final = 40
 TASK_CALLS: Final = 30_000
@@ -93,6 +94,7 @@ class Load:
     """Calls for one cluster, and what they have taken so far.
 
     calls: timed ones in a turn. untimed: so many go before them. rest_s: how long the cluster has work after a turn.
+    legs: send the transfers as transactions of so many.
     rates: of each turn. timed, seconds: of all turns together. sent, nodes_s, client_s: with the untimed calls.
     """
 
@@ -103,6 +105,7 @@ class Load:
     tasks: int = 1
     untimed: int = 1
     rest_s: float = 0.0
+    legs: int = 0
     rates: list[float] = field(default_factory=list)
     timed: int = 0
     seconds: float = 0.0
@@ -114,7 +117,8 @@ class Load:
         """Returns how many holds are open after it."""
         made = list(itertools.islice(self.source, self.untimed + self.calls))
         encoded = msgspec.msgpack.encode([batch.transfers for batch in made])
-        seconds, nodes_s, client_s, numbers, holds = self.sender.ask((encoded, self.tasks, self.untimed, self.rest_s))
+        turn = encoded, self.tasks, self.untimed, self.rest_s, self.legs
+        seconds, nodes_s, client_s, numbers, holds = self.sender.ask(turn)
         start = 0
         for batch in made:
             for found, due in wrong_results(numbers[start : start + len(batch.expected)], batch.expected):
@@ -145,6 +149,14 @@ def headline(size: int) -> Iterator[Batch]:
         yield Batch(made.take(size), bytes(size))
 
 
+def with_metadata(batches: Iterator[Batch]) -> Iterator[Batch]:
+    """An order number, a customer and a channel on each transfer."""
+    for batch in batches:
+        pairs = ({"order": one.reference[6:], "customer": one.debit_account, "channel": "web"} for one in batch.transfers)
+        tagged = [msgspec.structs.replace(one, metadata=own) for one, own in zip(batch.transfers, pairs, strict=True)]
+        yield Batch(tagged, batch.expected)
+
+
 def small_calls(case: shapes.Case, orders: Orders) -> Iterator[Batch]:
     """One case in each."""
     while True:
@@ -171,6 +183,9 @@ class Comparison:
                 for sender, mark in ((new, ""), (old, f" of {other.name}"))
             )
             self._measure([load for pair in zip(ours, theirs, strict=True) for load in pair])
+            for name, size, base_size in zip(("written", "sealed"), new.ask("disk"), old.ask("disk"), strict=True):
+                verdict = "   1.1 at most" if size <= 1.1 * base_size else "   1.1 at most  exceeded"
+                self.ratios.append(f"{f'bytes {name} / those of {other.name}':<50}{size / max(1, base_size):>12.2f}{verdict:>46}")
         for load, base, aim in zip(ours, theirs, (0.9, 0.9, 1.0), strict=True):
             self._compare(load, base, aim)
 
@@ -184,6 +199,16 @@ class Comparison:
             self._compare(load, ordinary, 0.6)
         for load in (ordinary, *loads):
             self._compare(load, plain, None)
+
+    def features(self) -> None:
+        with new_cluster(HERE) as sender:
+            ordinary, tagged = self._batches("ordinary", sender, {}), self._batches("three pairs", sender, {})
+            tagged.source = with_metadata(tagged.source)
+            whole = self._batches("transactions of three legs", sender, {})
+            whole.legs = 3
+            self._measure([ordinary, tagged, whole])
+        for load in (tagged, whole):
+            self._compare(load, ordinary, 0.5)
 
     def tasks(self) -> None:
         with new_cluster(HERE) as sender:
