@@ -5,7 +5,7 @@ references, like the shapes; `headline` is the load `bulk`, with short ascending
 features: transfers with three pairs of metadata, and transactions of three legs, against ordinary transfers.
 tasks: 64 tasks on one client with a chain of three each, against the same with single transfers.
 holds: cards on a cluster with a million open holds, against one with as many ordinary transfers.
-release: this source against the one given with --against, each with its own client and nodes; also bytes on disk.
+release: this source against that of --against, each with its own client and nodes, and bytes on disk.
 
 Rates count every answered transfer or leg, and every result is checked. Processor times include what the nodes do after a
 turn, such as sealing; on a busy machine, trust only those. It takes about three minutes on two quiet cores.
@@ -152,7 +152,9 @@ def headline(size: int) -> Iterator[Batch]:
 def with_metadata(batches: Iterator[Batch]) -> Iterator[Batch]:
     """An order number, a customer and a channel on each transfer."""
     for batch in batches:
-        pairs = ({"order": one.reference[6:], "customer": one.debit_account, "channel": "web"} for one in batch.transfers)
+        pairs = (
+            {"order": one.reference[6:], "customer": one.debit_account, "channel": "web"} for one in batch.transfers
+        )
         tagged = [msgspec.structs.replace(one, metadata=own) for one, own in zip(batch.transfers, pairs, strict=True)]
         yield Batch(tagged, batch.expected)
 
@@ -185,7 +187,9 @@ class Comparison:
             self._measure([load for pair in zip(ours, theirs, strict=True) for load in pair])
             for name, size, base_size in zip(("written", "sealed"), new.ask("disk"), old.ask("disk"), strict=True):
                 verdict = "   1.1 at most" if size <= 1.1 * base_size else "   1.1 at most  exceeded"
-                self.ratios.append(f"{f'bytes {name} / those of {other.name}':<50}{size / max(1, base_size):>12.2f}{verdict:>46}")
+                self.ratios.append(
+                    f"{f'bytes {name} / those of {other.name}':<50}{size / max(1, base_size):>12.2f}{verdict:>46}"
+                )
         for load, base, aim in zip(ours, theirs, (0.9, 0.9, 1.0), strict=True):
             self._compare(load, base, aim)
 

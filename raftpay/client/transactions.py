@@ -19,6 +19,7 @@ from raftpay.client.creating import Creation
 from raftpay.client.lanes import Answer, EventLane
 from raftpay.errors import ProtocolError, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, AccountBalances, CreateTransferResult, MovedLeg, Transaction
+from raftpay.ledger.logged import scan_transactions
 from raftpay.operations import Operations
 from raftpay.wire.rpc import RpcResponse, decode_value
 
@@ -109,7 +110,7 @@ def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:
     """Halves them until they fit into requests. first: the position of the first one in the call."""
     try:
         encoded = _encode(events)
-        weight = sum(event.weight for event in TRANSACTION_EVENTS.decoder.decode(encoded))
+        weight = scan_transactions(encoded) or sum(event.weight for event in TRANSACTION_EVENTS.decoder.decode(encoded))
     except (ValueError, TypeError, OverflowError, RecursionError):
         for index, event in enumerate(events, first):
             check_fields(event, f"transactions[{index}].")

@@ -20,6 +20,7 @@ from raftpay.ledger.create_transfers import CREATED, TransferCreator
 from raftpay.ledger.forms import is_id
 from raftpay.ledger.metadata import is_metadata, pairs_of, text_of
 from raftpay.ledger.notes import Details, NoteKind, details
+from raftpay.ledger.pendings import EXPIRED, VOIDED
 from raftpay.ledger.permissions import is_visible
 from raftpay.ledger.receipts import AccountBalances, MovedLeg, Receipt
 from raftpay.ledger.results import CreateTransferResult
@@ -83,9 +84,11 @@ class TransactionCreator:
         """Enters the legs and checks the conditions. After a refusal the caller takes the legs back."""
         if (verdict := _check_form(event))[0]:
             return verdict
-        legs = self._undoing(event.reverses) if event.reverses else event.legs
-        if not legs:
-            return _R.REVERSED_TRANSACTION_NOT_FOUND, 0
+        legs = event.legs
+        if event.reverses:
+            undone = self._legs_of(event.reverses)
+            if not (legs := self._undoing(undone)):
+                return _R.REVERSED_TRANSFER_NOT_POSTED if undone else _R.REVERSED_TRANSACTION_NOT_FOUND, 0
         for place, leg in enumerate(completed(event.id, legs, event.metadata), start=1):
             if leg.id == event.id or leg.id in self._books.failed_ids or self._transfers.find(leg.id) is not None:
                 return _R.LEG_ID_TAKEN, place
@@ -94,17 +97,21 @@ class TransactionCreator:
         verdicts = ((self._check(condition), place) for place, condition in enumerate(event.conditions, start=1))
         return next((verdict for verdict in verdicts if verdict[0]), _PASSED)
 
-    def _undoing(self, transaction_id: str) -> list[Transfer]:
-        """The legs that undo a transaction; none if the caller knows no such transaction."""
-        note = self._transfers.find(transaction_id)
+    def _undoing(self, legs: Sequence[Movement]) -> list[Transfer]:
+        """The legs that undo these. A void leaves nothing to undo, nor does a hold that is released or posted here."""
+        status, targets = self._books.pendings.status, {leg.target_id for leg in legs}
         return [
             Transfer("", "", "", None, flags=VOID if leg.flags & PENDING else REVERSAL, target_id=leg.id)
-            for leg in reversed(self._legs_of(note) if note is not None and note.flags == NOTE else [])
+            for leg in reversed(legs)
+            if not leg.flags & VOID
+            and not (leg.flags & PENDING and (leg.id in targets or status(leg.link) in (VOIDED, EXPIRED)))
         ]
 
-    def _legs_of(self, note: Movement) -> list[Movement]:
+    def _legs_of(self, transaction_id: str) -> list[Movement]:
         """Those of a transaction that the command reverses; none if the caller may see none of them."""
-        transfers = self._transfers
+        transfers, note = self._transfers, self._transfers.find(transaction_id)
+        if note is None or note.flags != NOTE:
+            return []
         if note.row < transfers.firsts[0]:
             legs = transfers.recalled_legs[note.id]
         else:

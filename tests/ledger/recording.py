@@ -19,8 +19,8 @@ from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import RealBooks
 
 FOLDER = Path(__file__).parent / "recorded"
-# The last one has results that are rare.
-SEEDS = (*range(40), 61)
+# The last ones have results that are rare.
+SEEDS = (*range(40), 61, 152)
 SEEDS_WITH_ACTS = 10
 COMMANDS = 50
 SIZES = (3, 7)

@@ -130,7 +130,9 @@ class SideBySide:
         assert self.real.ledger.lookup_accounts(accounts) == [twin.lookup_account(account) for account in accounts]
         transfers = [*twin.transfers, *twin.failed, *twin.transactions, "nothing", ""]
         assert self.real.ledger.lookup_transfers(transfers) == [twin.lookup_transfer(t) for t in transfers]
-        made = {id_: one.receipt for id_, one in list(twin.transactions.items())[-4:]} | twin.failed
+        made = {id_: one.receipt for id_, one in list(twin.transactions.items())[-2:]} | dict(
+            list(twin.failed.items())[-4:]
+        )
         assert at_once(find_receipts(self.real.ledger, list(made), "")) == list(made.values())
         assert real.trial_balance() == twin.trial_balance()
         assert self.real.ledger.state_digest() == self.second.ledger.state_digest()

@@ -8,6 +8,7 @@ when    `10s`, `10s+3ns`, `MAX-1ns`: a new command at that time. Empty: a new co
 step    `account ID [CURRENCY] [FLAG…] [code= ref= limit= at= flags=]`; the currency is EUR unless given.
         `transfer ID DEBIT -> CREDIT AMOUNT [FLAG…] [code= ref= currency= target= timeout= at= flags=]`
         `post ID of TARGET [AMOUNT] […]`, `void …`, `reverse …`: without AMOUNT, debit=, credit= these are empty.
+        `meta=KEY:VALUE,…` is metadata; `update ID meta=…` removes a key that has no colon.
         `freeze ID`, `unfreeze ID`, `limit ID AMOUNT`; `sweep`: a command without requests.
         `{1..9}` repeats a step in one batch; `x*64` is a character so many times, `<7f>` one by number, MAX 2^63-1.
         Questions: `balances of ID [at TIME]`, `see account ID`, `see transfer ID`, `transfers of ID [query]`,
@@ -37,6 +38,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
     TransferQuery,
+    UpdateAccount,
 )
 from tests.ledger.twin_books import BALANCES
 
@@ -51,7 +53,7 @@ TEXTS += ("direction", "prefix", "transfer_id")
 FROM_TARGET = {"post": TransferFlag.POST_PENDING, "void": TransferFlag.VOID_PENDING, "reverse": TransferFlag.REVERSAL}
 ACTS = {"freeze": OperatorAction.FREEZE, "unfreeze": OperatorAction.UNFREEZE}
 KINDS = {"account": "account", "transfer": "transfer", **dict.fromkeys(FROM_TARGET, "transfer")}
-KINDS |= {"freeze": "operator", "unfreeze": "operator", "limit": "operator"}
+KINDS |= {"freeze": "operator", "unfreeze": "operator", "limit": "operator", "update": "operator"}
 
 
 class Questions(Protocol):
@@ -176,6 +178,9 @@ def read_options(words: tuple[str, ...]) -> dict[str, Any]:
         name = SHORT_NAMES.get(key, key)
         if name == "newest_first":
             options[name] = True
+        elif name == "meta":
+            pairs = (pair.partition(":") for pair in value.split(","))
+            options["metadata"] = {read_text(key): read_text(text) if colon else None for key, colon, text in pairs}
         else:
             options[name] = read_text(value) if name in TEXTS else read_number(value)
     return options
@@ -184,11 +189,13 @@ def read_options(words: tuple[str, ...]) -> dict[str, Any]:
 # Playing.
 
 
-def read_event(row: Row) -> Account | Transfer | Operate:
+def read_event(row: Row) -> Account | Transfer | Operate | UpdateAccount:
     verb, event_id, *rest = row.words
     event_id = read_text(event_id)
     if verb in ACTS:
         return Operate(ACTS[verb], event_id)
+    if verb == "update":
+        return UpdateAccount(event_id, **read_options(tuple(rest)))
     if verb == "limit":
         return Operate(OperatorAction.SET_OVERDRAFT_LIMIT, event_id, read_number(rest[0]) or 0)
     flag_type = AccountFlag if verb == "account" else TransferFlag

@@ -1,7 +1,6 @@
 """Plays every scenario of the tables to the real ledger and to its twin; the tables must name every result."""
 
 from collections.abc import Callable
-from itertools import takewhile
 from pathlib import Path
 
 import pytest
@@ -33,7 +32,8 @@ def test_scenario(scenario: Scenario, side: str) -> None:
 def test_the_tables_have_a_row_for_every_result(kind: str) -> None:
     names = {row.expected for scenario in SCENARIOS for row in scenario.rows if row.kind == kind}
 
-    assert names == {result.name.lower() for result in takewhile(lambda one: "METADATA" not in one.name, RESULTS[kind])}
+    # The tables know no callers and no transactions: see test_transactions.py.
+    assert names == {one.name.lower() for one in RESULTS[kind] if one < CreateTransferResult.TARGET_NOT_PERMITTED}
 
 
 def test_no_two_scenarios_have_the_same_name() -> None:

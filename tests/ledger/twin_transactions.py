@@ -81,7 +81,12 @@ def _attempt(twin: "Twin", t: Transaction, time: int) -> Receipt:
         for leg in undone[::-1]:
             is_hold = books.transfers[leg.id].flags & TransferFlag.PENDING
             kind = TransferFlag.VOID_PENDING if is_hold else TransferFlag.REVERSAL
-            legs.append(Transfer("", "", "", None, flags=int(kind), target_id=leg.id))
+            is_settled_here = is_hold and any(books.transfers[other.id].target_id == leg.id for other in undone)
+            is_void = books.transfers[leg.id].flags & TransferFlag.VOID_PENDING
+            if not is_void and not is_settled_here and books.ended.get(leg.id) not in ("voided", "expired"):
+                legs.append(Transfer("", "", "", None, flags=int(kind), target_id=leg.id))
+        if not legs:
+            return refusal("reversed_transfer_not_posted")
     moved = []
     for i in range(len(legs)):
         leg = _as_entered(t, legs, i)

@@ -1,0 +1,199 @@
+"""Transactions, the switch to command version 4, and what leaves memory since. The twin covers the rules at random."""
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.ledger import (
+    Account,
+    AccountFlag,
+    Command,
+    Condition,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransferResult,
+    CreateTransfers,
+    Operate,
+    OperatorAction,
+    Receipt,
+    Transaction,
+    Transfer,
+    TransferFlag,
+)
+from raftpay.ledger.image_format import read_image
+from raftpay.ledger.notes import NoteKind, details
+from raftpay.ledger.window import WindowSizes
+from tests.ledger.real import Real
+from tests.ledger.sealed_in_memory import SealedInMemory
+
+F = TransferFlag
+ACCOUNTS = [
+    *(Account(id_, "EUR") for id_ in ("bank", "shop")),
+    Account("ann", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, overdraft_limit=100),
+    *(Account(id_, "USD") for id_ in ("fx", "ann:usd")),
+]
+EXCHANGE = Transaction(
+    "x", [Transfer("", "ann", "bank", 500, flags=F.BALANCING_DEBIT), Transfer("", "fx", "ann:usd", 108)]
+)
+
+
+class Books(Real):
+    """A ledger whose rows leave memory at once."""
+
+    def __init__(self, version: int = 4) -> None:
+        super().__init__(WindowSizes(1, 1), sealed=SealedInMemory(), version=version)
+        self.send(CreateAccounts(ACCOUNTS))
+
+    def send(self, *requests: object) -> list[str]:
+        answers = self.apply(Command(self.time + 10**9, list(requests)))
+        self.seal(100)
+        self.drop()
+        return [name for _, names in answers for name in names]
+
+    def pay(self, *events: Transfer) -> list[str]:
+        return self.send(CreateTransfers(list(events), "till"))
+
+    def transact(self, event: Transaction) -> tuple[str, Receipt]:
+        return self.send(CreateTransactions([event], "till"))[0], self.receipts[0]
+
+    def image(self) -> bytes:
+        return b"".join(self.ledger.image().chunks())
+
+
+def of(id_: str, target: str, flags: int, amount: int | None = None) -> Transfer:
+    return Transfer(id_, "", "", amount, flags=flags, target_id=target)
+
+
+def test_a_retry_gets_the_first_receipt_whatever_has_happened_since() -> None:
+    books = Books()
+    name, first = books.transact(EXCHANGE)
+    books.pay(Transfer("later", "bank", "ann", 7))
+    books.restore(books.image())
+
+    assert (name, books.transact(EXCHANGE)) == ("created", ("exists", first))
+    assert [(leg.id, leg.amount) for leg in first.legs] == [("x/0", 100), ("x/1", 108)]
+    assert [(one.account_id, one.balance) for one in first.balances] == [
+        ("ann", -100),
+        ("bank", 100),
+        ("fx", -108),
+        ("ann:usd", 108),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason", "place"),
+    [
+        ({"legs": [*EXCHANGE.legs, Transfer("", "ann", "shop", 1)]}, "exceeds_credits", {"leg": 2}),
+        ({"legs": [*EXCHANGE.legs, Transfer("", "bank", "fx", 1)]}, "accounts_must_have_the_same_currency", {"leg": 2}),
+        ({"legs": [Transfer("paid", "bank", "shop", 1)]}, "leg_id_taken", {"leg": 0}),
+        ({"legs": [Transfer("x", "bank", "shop", 1)]}, "leg_id_taken", {"leg": 0}),
+        ({"legs": [Transfer("", "bank", "shop", 1, flags=F.LINKED)]}, "legs_invalid", {"leg": 0}),
+        ({"legs": [Transfer("", "bank", "shop", 1)] * 257}, "legs_invalid", {}),
+        ({"legs": [], "reverses": "paid"}, "reversed_transaction_not_found", {}),
+        ({"conditions": [Condition("fx", None, 0), Condition("ann", -99)]}, "condition_not_met", {"condition": 1}),
+        ({"conditions": [Condition("nobody", 0)]}, "condition_account_not_found", {"condition": 0}),
+        ({"conditions": [Condition("ann")]}, "condition_invalid", {"condition": 0}),
+    ],
+)
+def test_a_refused_transaction_moves_nothing_and_keeps_its_reason(changes: dict, reason: str, place: dict) -> None:
+    books = Books()
+    books.pay(Transfer("paid", "bank", "shop", 1))
+    before, receipt = books.books.trial_balance(), Receipt(reason=CreateTransferResult[reason.upper()], **place)
+
+    assert books.transact(replace(EXCHANGE, **changes)) == (reason, receipt)
+
+    # Not even a sound one succeeds under that id.
+    assert books.transact(EXCHANGE) == ("id_already_failed", receipt)
+    assert books.books.trial_balance() == before
+
+
+def test_no_id_of_a_transfer_leg_or_transaction_is_taken_for_another() -> None:
+    books, leg = Books(), Transfer("", "bank", "shop", 5)
+    books.pay(replace(leg, id="paid"))
+    books.transact(Transaction("t", [leg]))
+
+    assert books.pay(replace(leg, id="t"), replace(leg, id="t/0")) == ["exists_with_different_flags"] * 2
+    assert books.pay(of("back", "t", F.REVERSAL)) == ["reversed_transfer_not_found"]
+    assert [books.transact(Transaction(id_, [leg]))[0] for id_ in ("paid", "t/0")] == ["id_belongs_to_a_transfer"] * 2
+    for other in ([leg, leg], [replace(leg, amount=6)], [replace(leg, id="paid")]):
+        assert books.transact(Transaction("t", other))[0] == "exists_with_different_legs"
+    assert books.transact(Transaction("t", [leg], [Condition("shop", 0)]))[0] == "exists_with_different_conditions"
+    assert books.books.lookup_account("shop").balance == 10
+
+
+def test_a_reversal_undoes_what_is_left_of_the_legs_once() -> None:
+    books = Books()
+    books.pay(Transfer("card", "bank", "shop", 40, flags=F.PENDING))
+    holds = [
+        Transfer(id_, "bank", "shop", 9, flags=F.PENDING, timeout_s=s) for id_, s in (("a", 0), ("b", 1), ("c", 0))
+    ]
+    legs = [of("", "card", F.VOID_PENDING), *holds, of("", "c", F.POST_PENDING, 4), Transfer("", "shop", "ann", 3)]
+    books.transact(Transaction("t", legs))
+    books.send()
+
+    name, receipt = books.transact(Transaction("back", reverses="t"))
+
+    moved = [(leg.debit_account, leg.amount) for leg in receipt.legs]
+    assert (name, moved) == ("created", [("ann", 3), ("shop", 4), ("bank", 9)])
+    assert {(one.balance, one.debits_pending) for one in receipt.balances} == {(0, 0)}
+    assert books.transact(Transaction("back", reverses="t")) == ("exists", receipt)
+    assert books.transact(Transaction("again", reverses="t"))[0] == "exceeds_reversible_amount"
+
+
+def test_the_switch_notes_what_is_in_force_and_only_then_changes_the_snapshot() -> None:
+    books = Books(version=3)
+    books.send(Operate(OperatorAction.FREEZE, "fx"), Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "ann", 7))
+    assert books.pay(Transfer("early", "bank", "shop", 1, flags=F.PENDING | F.MAKER_ONLY)) == ["reserved_flag"]
+    assert (read_image([books.image()])[0].version, books.ledger.version_min) == (3, 1)
+
+    books.version = 4
+    books.send()
+    books.restore(books.image())
+
+    notes = [(row.code, ACCOUNTS[row.debit].id, details(row).overdraft_limit) for row in books.sealed.movements]
+    assert notes == [(NoteKind.FREEZE, "fx", 0), (NoteKind.OVERDRAFT_LIMIT, "ann", 7)]
+    assert (read_image([books.image()])[0].version, books.ledger.version_min) == (5, 4)
+
+
+def test_outcomes_of_holds_and_reversed_amounts_leave_memory_and_still_count() -> None:
+    def trade(n: int) -> None:
+        holds = (Transfer(f"{id_}{n}", "bank", "shop", 10, flags=F.PENDING, timeout_s=s) for id_, s in kinds.items())
+        assert set(books.pay(*holds)) == {"created"}
+        assert set(books.pay(of(f"post{n}", f"p{n}", F.POST_PENDING), of(f"void{n}", f"v{n}", F.VOID_PENDING))) == {
+            "created"
+        }
+        assert books.pay(of(f"back{n}", f"post{n}", F.REVERSAL, 6)) == ["created"]
+
+    books, kinds = Books(version=3), {"p": 0, "v": 0, "e": 2}
+    books.pay(Transfer("open", "bank", "shop", 1, flags=F.PENDING))
+    sizes = []
+    for n in range(60):
+        books.version = 3 if n < 10 else 4
+        trade(n)
+        state = books.ledger._books
+        sizes.append(len(state.pendings.statuses) + len(list(state.transfers.reversed_amounts)) + len(books.image()))
+    books.restore(books.image())
+
+    # Only numbers get longer.
+    assert sizes[-1] - sizes[20] < 40 < sizes[9] - sizes[0]
+    for n in (0, 9, 30, 59):
+        found = books.ledger.lookup_transfers([f"{id_}{n}" for id_ in kinds])
+        assert [hold.pending_status for hold in found] == ["posted", "voided", "expired"]
+        assert books.pay(*(of(f"late-{id_}{n}", f"{id_}{n}", F.POST_PENDING) for id_ in kinds)) == [
+            "pending_transfer_already_posted",
+            "pending_transfer_already_voided",
+            "pending_transfer_expired",
+        ]
+        rest = (of(f"rest{n}-{amount}", f"post{n}", F.REVERSAL, amount) for amount in (5, 4, 1))
+        assert books.pay(*rest) == ["exceeds_reversible_amount", "created", "exceeds_reversible_amount"]
+    assert books.pay(of("at-last", "open", F.POST_PENDING)) == ["created"]
+
+
+def test_a_segment_with_much_metadata_ends_early() -> None:
+    real = Real(WindowSizes(2, 100))
+    real.apply(Command(1, [CreateAccounts(ACCOUNTS)]))
+    heavy = {str(key): "é" * 250 for key in range(16)}
+
+    for n in range(8):
+        real.apply(Command(real.time + 1, [CreateTransfers([Transfer(f"t{n}", "bank", "shop", 1, metadata=heavy)])]))
+
+    assert [(segment.first, segment.last) for segment in real.ledger.segments()] == [(0, 4), (4, 8)]
