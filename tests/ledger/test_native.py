@@ -18,12 +18,13 @@ from raftpay.ledger import (
     CreateAccounts,
     CreateTransfers,
     Ledger,
+    Transaction,
     Transfer,
     TransferFlag,
 )
 from raftpay.ledger.batches import create_batch
 from raftpay.ledger.id_rows import id_rows
-from raftpay.ledger.logged import read_command, scan_transfers
+from raftpay.ledger.logged import read_command, scan_transactions, scan_transfers
 from raftpay.ledger.pendings import Deadlines
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.types import COMMAND_VERSION
@@ -113,6 +114,23 @@ def test_a_request_that_is_scanned_can_be_decoded_and_has_those_flags() -> None:
             assert scanned == (2, first.flags | last.flags, last.flags)
             assert max(map(len, msgspec.msgpack.decode(events))) <= len(Transfer.__struct_fields__)
     assert [scan_transfers((whole + b"\0")[:size])[0] for size in range(len(whole) + 2)] == [0] * len(whole) + [2, 0]
+
+
+def test_transactions_that_are_scanned_can_be_decoded_and_damaged_ones_are_read_alike() -> None:
+    legs = [Transfer("", "a", "b", 300, metadata={"é": 'a"'}), Transfer("t2", "", "", None, flags=4, target_id="t1")]
+    whole = msgspec.msgpack.encode([Transaction("t", legs, metadata={"k": "v"}), Transaction("u", legs[:1])])
+    assert scan_transactions(whole) == 3
+
+    for events in (whole[:at] + bytes([byte]) + whole[at + 1 :] for at in range(len(whole)) for byte in range(256)):
+        count, payload = scan_transactions(events), b"\x04\x92\x01\x91\x92\x06" + events
+        try:
+            decoded = msgspec.msgpack.decode(events, type=list[Transaction])
+        except ValueError:
+            assert not count
+            with pytest.raises(ValueError):  # noqa: PT011  (any of msgspec's)
+                read_command(payload)
+        else:
+            assert count in (0, sum(len(event.legs) for event in decoded))
 
 
 def test_the_heaps_of_deadlines_agree() -> None:
