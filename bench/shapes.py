@@ -7,8 +7,8 @@ tasks: 64 tasks on one client with a chain of three each, against the same with 
 holds: cards on a cluster with a million open holds, against one with as many ordinary transfers.
 release: this source against that of --against, each with its own client and nodes, and bytes on disk.
 
-Rates count every answered transfer or leg, and every result is checked. Processor times include what the nodes do after a
-turn, such as sealing; on a busy machine, trust only those. It takes about three minutes on two quiet cores.
+Rates count every answered transfer or leg, and every result is checked. Processor times include what the nodes do after
+a turn, such as sealing; on a busy machine, trust only those. It takes about three minutes on two quiet cores.
 """
 
 import argparse

@@ -3,7 +3,7 @@
 
 The Python code in ledger/ is the specification, and both work on the same tables. So whatever is rare (a malformed
 transfer, an import, an overflow, a target that is only on disk) is handed to Python with its chain, and the batch goes
-on here. So is a transaction that has conditions, is a retry or is refused. tests/ledger/both_ways.py compares the two.
+on here. A command that reverses a transaction is left to Python. tests/ledger/both_ways.py compares the two.
 
 applying_columns.pxi   Texts, in place of a list of str
 applying_tables.pxi    IdRows, Names and Deadlines, in place of dicts and a heap
@@ -25,6 +25,7 @@ from cpython.buffer cimport PyBUF_SIMPLE, PyBuffer_Release, PyObject_GetBuffer
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyByteArray_Resize
 from cpython.bytes cimport PyBytes_AS_STRING
 from libc.stdint cimport int8_t, int32_t, uint8_t, uint16_t, uint32_t
+from libc.stdio cimport sprintf
 from libc.string cimport memcmp, memcpy, memmove
 
 ctypedef long long int64
@@ -79,6 +80,8 @@ cdef enum:
     METADATA_VALUE_LENGTH_MAX = 255
     METADATA_BYTES_MAX = 8192
     LEGS_MAX = 256
+    CONDITIONS_MAX = 16
+    DETAILS_BYTES_MAX = 32 + CONDITIONS_MAX * (64 + 2 * ID_LENGTH_MAX)
     # The tags of requests, and NoteKind.TRANSACTION.
     CREATE_TRANSFERS = 2
     CREATE_TRANSACTIONS = 6

@@ -413,15 +413,16 @@ cdef class Tables:
         )
         return 0
 
-    cdef int _note_transaction(self, Span id_, uint64 fingerprint, Span metadata, Span caller, int64 first) except -1:
-        """Books.note for a transaction without conditions. first: the place of its first leg in the open block."""
+    cdef int _note_transaction(self, TransferCommand command, Whole *whole, Span caller, int64 first) except -1:
+        """Books.note for a transaction. first: the place of its first leg in the open block."""
         cdef Row row
-        row.id, row.metadata, row.caller = id_, metadata, caller
-        row.reference = row.target_id = row.transaction_id = Span(NULL, 0)
+        row.id, row.metadata, row.caller = command.span(whole.id), command.span(whole.metadata), caller
+        row.reference = command.span(whole.reference)
+        row.target_id = row.transaction_id = Span(NULL, 0)
         row.debit = row.credit = self._open.debits.data.as_ints[first]
         row.amount = row.target_amount = row.timeout_s = 0
         row.timestamp, row.code, row.flags, row.link = self._last_timestamp, TRANSACTION, NOTE, self._open.first + first
-        self._rows.put(fingerprint, self._open.first + self._open.count())
+        self._rows.put(whole.fingerprint, self._open.first + self._open.count())
         self._noted += 1
         return self._open.append(&row)
 

@@ -2,28 +2,67 @@
 
 cdef struct Whole:
     # A Transaction of ledger/types.py. Its legs are the events [first, end). Unless it is_usual, Python decides.
-    Text id, metadata, whole
+    # conditions: a msgpack array, empty for none. reference: of its note.
+    Text id, metadata, conditions, reference, whole
     Py_ssize_t first, end
     uint64 fingerprint
     bint is_usual
 
 
-cdef int _skip_conditions(Log *log) except -1:
-    """Returns whether there were any. Only Python looks into them."""
-    cdef uint32_t count = _read_array(log), fields
+cdef struct Condition:
+    Text account_id
+    int64 bounds[2]
+    bint has_bound[2]
+    bint with_holds, is_valid
+
+
+cdef inline void _read_condition(Log *log, Condition *condition) noexcept:
+    cdef uint32_t fields = _read_array(log), side
+    cdef uint64 head
+    _expect(log, 1 <= fields <= 4)
+    condition.account_id = _read_text(log)
+    condition.is_valid = condition.account_id.size and _is_id_or_empty(log, condition.account_id)
+    for side in range(2):
+        head = log.payload[log.at] if fields > side + 1 and log.at < log.end else 0
+        log.at += head == 0xC0
+        condition.has_bound[side] = fields > side + 1 and head != 0xC0
+        condition.bounds[side] = _read_number(log) if condition.has_bound[side] else 0
+        # From 2^63 on.
+        _expect(log, head != 0xCF or condition.bounds[side] >= 0)
+    head = _read_big_endian(log, 1) if fields > 3 else 0xC2
+    _expect(log, head == 0xC2 or head == 0xC3)
+    condition.with_holds = head == 0xC3
+    if condition.has_bound[0] == condition.has_bound[1]:
+        condition.is_valid &= condition.has_bound[0] and condition.bounds[0] <= condition.bounds[1]
+
+
+cdef Text _read_conditions(Log *log, bint *are_valid) noexcept:
+    cdef uint32_t start = log.at, count = _read_array(log)
+    cdef Condition condition
+    are_valid[0] = count <= CONDITIONS_MAX
     for _ in range(count):
-        fields = _read_array(log)
-        _expect(log, 1 <= fields <= 4)
-        _read_text(log)
+        _read_condition(log, &condition)
+        are_valid[0] &= condition.is_valid
         if log.is_odd:
             break
-        for _ in range(fields - 1):
-            # None, false and true.
-            if log.at < log.end and log.payload[log.at] in (0xC0, 0xC2, 0xC3):
-                log.at += 1
-            else:
-                _read_number(log)
-    return count != 0
+    return Text(start, log.at - start if count else 0)
+
+
+cdef Py_ssize_t _put_conditions(char *start, const uint8_t *payload, Text conditions) noexcept:
+    """Writes notes.reference_for valid conditions, at most DETAILS_BYTES_MAX. Returns its size."""
+    cdef Log log = Log(payload, conditions.start, conditions.start + conditions.size, False)
+    cdef Condition condition
+    cdef int side
+    cdef char *to = start + sprintf(start, '{"conditions":[')
+    for _ in range(_read_array(&log)):
+        _read_condition(&log, &condition)
+        to[0] = c'['
+        to = _put_quoted(to + 1, _span(payload, condition.account_id), c',')
+        for side in range(2):
+            to += sprintf(to, "%lld,", condition.bounds[side]) if condition.has_bound[side] else sprintf(to, "null,")
+        to += sprintf(to, "true],") if condition.with_holds else sprintf(to, "false],")
+    to[-1], to[0] = c']', c'}'
+    return to + 1 - start
 
 
 cdef inline Text _read_leg_head(Log *log, uint32_t *fields, uint32_t *legs) noexcept:
@@ -71,7 +110,7 @@ cdef class TransferCommand:
 
     time: the command's. sizes: how many transfers or transactions each request has. are_whole: which of the two.
     _callers: who made each request.
-    _payload: the log entry, and after it the texts that were made from it: ids of legs, and metadata as it is stored.
+    _payload: the log entry, and after it the texts that were made from it: ids of legs, metadata, references of notes.
         While the entry is read, those are in the first _made_size bytes of _made.
     _events: the transfers and legs. _wholes: the transactions.
     _decode, _decode_whole: make Transfers of a msgpack array, and a Transaction.
@@ -172,7 +211,8 @@ cdef class TransferCommand:
     cdef int _read_transactions(self, Log *log, Py_ssize_t size) except -1:
         cdef Whole *whole
         cdef uint32_t fields, legs
-        cdef bint has_conditions, is_clean
+        cdef Py_ssize_t made
+        cdef bint is_clean
         if self._whole_memory is None:
             self._whole_memory = bytearray()
         _make_room(self._whole_memory, (self._whole_count + size) * sizeof(Whole))
@@ -182,17 +222,21 @@ cdef class TransferCommand:
             whole.whole.start, whole.first = log.at, self._count
             whole.id = _read_leg_head(log, &fields, &legs)
             self._read_events(log, 0 if log.is_odd else legs)
-            has_conditions = fields > 2 and _skip_conditions(log)
+            is_clean, whole.reference = True, Text(0, 0)
+            whole.conditions = _read_conditions(log, &is_clean) if fields > 2 else Text(0, 0)
             whole.metadata = _read_metadata(log) if fields > 3 else Text(0, 0)
             # A reversal needs rows that only Python can load.
             _expect(log, fields < 5 or not _read_text(log).size)
             if log.is_odd:
                 return 0
             whole.end, whole.whole.size = self._count, log.at - whole.whole.start
-            is_clean = not has_conditions and (not whole.metadata.size or _is_metadata(log.payload, whole.metadata))
+            is_clean = is_clean and (not whole.metadata.size or _is_metadata(log.payload, whole.metadata))
             if not is_clean:
                 self.decoded_whole(whole)  # raises now
             whole.is_usual = is_clean and whole.id.size != 0
+            if whole.is_usual and whole.conditions.size:
+                made = _put_conditions(self._room(DETAILS_BYTES_MAX), log.payload, whole.conditions)
+                whole.reference = self._keep(log, made)
             self._complete_legs(log, whole)
             self._whole_count += 1
         return 0

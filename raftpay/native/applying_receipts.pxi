@@ -1,4 +1,4 @@
-# The Receipt of ledger/receipts.py for a transaction that took effect, as msgspec encodes it. Part of applying.pyx.
+# The Receipt of ledger/receipts.py as msgspec encodes it. Part of applying.pyx.
 
 cdef enum:
     # For each leg: its own part, and the balances of two accounts.
@@ -27,6 +27,15 @@ cdef inline char *_put_id(char *to, Span id_) except NULL:
 
 cdef inline char *_put_array(char *to, Py_ssize_t size) except NULL:
     return _put_head(to, size, 0x90 if size < 16 else 0xDC)
+
+
+cdef bytes _refusal(char *start, int result, Py_ssize_t index, bint is_of_condition):
+    """The receipt of a transaction that was refused for one of its legs or conditions."""
+    cdef char *to = _put_number(_put_array(_put_array(_put_number(_put_array(start, 6), 0), 0), 0), result)
+    to[0] = <char>0xC0
+    to = _put_number(to + is_of_condition, index)
+    to[0] = <char>0xC0
+    return start[: to + (not is_of_condition) - start]
 
 
 cdef bytes _receipt(char *start, View block, Py_ssize_t first, list names, Balances *of):

@@ -22,6 +22,8 @@ cdef enum:
     CREDIT_ACCOUNT_ALREADY_CLOSED = 59
     EXCEEDS_CREDITS = 67
     EXCEEDS_DEBITS = 68
+    CONDITION_ACCOUNT_NOT_FOUND = 80
+    CONDITION_NOT_MET = 81
 
 
 cdef inline bint _names(int32_t named, int32_t account) noexcept:
@@ -314,7 +316,9 @@ cdef class Engine(Tables):
 
     cdef int _create_whole(self, Whole *whole, Py_ssize_t place) except -1:
         """place: that of its result."""
-        if whole.is_usual and self._try_whole(whole, self._command.time + place):
+        cdef int result = self._try_whole(whole, self._command.time + place) if whole.is_usual else ASK
+        if result != ASK:
+            self._results[place] = result
             self.answered += whole.end - whole.first
             return 0
         self._end()
@@ -322,30 +326,96 @@ cdef class Engine(Tables):
         self._receipts.append(receipt)
         return self._begin()
 
-    cdef bint _try_whole(self, Whole *whole, int64 time) except -1:
-        """Enters a new transaction. Returns False, with nothing done, unless it takes effect."""
+    cdef int _try_whole(self, Whole *whole, int64 time) except -1:
+        """Adds its receipt and returns its result, or returns ASK with nothing done."""
         cdef Event *events = self._command._events
         cdef Span id_ = self._command.span(whole.id)
         cdef int64 last_timestamp = self._last_timestamp
-        cdef Py_ssize_t place, failed, first = self._open.count()
-        cdef Row row
-        if self._find(whole.fingerprint, id_, &row):
-            return False
+        cdef Py_ssize_t place, index = 0, done = whole.first, first = self._open.count()
+        cdef char *room = PyByteArray_AS_STRING(self._receipt)
+        cdef int result = self._check_whole(whole)
+        if result != CREATED:
+            if result != ASK:
+                self._receipts.append(b"")
+            return result
+        while done < whole.end and result == CREATED:
+            if done >= self._next_prefetch:
+                self._prefetch(done)
+            result = self._create(&events[done], time, id_)
+            done += result == CREATED
+        index = done - whole.first
+        if result == CREATED and whole.conditions.size:
+            result = self._check_conditions(whole.conditions, &index)
+        if result == CREATED:
+            self._receipts.append(_receipt(room, self._open, first, self._names, &self._of))
+            self._note_transaction(self._command, whole, self._caller_span(), first)
+            return CREATED
+        for place in range(done - 1, whole.first - 1, -1):
+            self._take_back(events[place].fingerprint)
+        self._last_timestamp = last_timestamp
+        if result == ASK or result == EXISTS or result == ID_ALREADY_FAILED or self._is_limited:
+            return ASK
+        self._books.record_failure(self._command.text(whole.id), result, index + 1)
+        self._receipts.append(_refusal(room, result, index, done == whole.end))
+        return result
+
+    cdef int _check_whole(self, Whole *whole) except -1:
+        """CREATED if its id is new and its legs may be tried."""
+        cdef Event *leg
+        cdef Py_ssize_t place
+        cdef Row note
+        for place in range(whole.first, whole.end):
+            leg = &self._command._events[place]
+            if not self._is_ours(leg) or leg.fingerprint == whole.fingerprint:
+                return ASK
+        if self._find(whole.fingerprint, self._command.span(whole.id), &note):
+            return EXISTS if not self._is_limited and self._repeats_whole(whole, &note) else ASK
         if self._failed_ids or self._recalled:
-            text = self._command.text(whole.id)
-            if text in self._failed_ids or text in self._recalled:
+            id_ = self._command.text(whole.id)
+            return ASK if id_ in self._recalled else ID_ALREADY_FAILED if id_ in self._failed_ids else CREATED
+        return CREATED
+
+    cdef bint _repeats_whole(self, Whole *whole, Row *note) except -1:
+        """Whether TransactionCreator._compare is known to say EXISTS."""
+        cdef Event *leg
+        cdef Py_ssize_t index
+        cdef Row found
+        if note.flags != NOTE or note.row - note.link != whole.end - whole.first:
+            return False
+        for index in range(whole.end - whole.first):
+            leg = &self._command._events[whole.first + index]
+            if not self._find(leg.fingerprint, self._command.span(leg.id), &found) or found.row != note.link + index:
                 return False
-        for failed in range(whole.first, whole.end):
-            if failed >= self._next_prefetch:
-                self._prefetch(failed)
-            if events[failed].fingerprint == whole.fingerprint or self._create(&events[failed], time, id_) != CREATED:
-                for place in range(failed - 1, whole.first - 1, -1):
-                    self._take_back(events[place].fingerprint)
-                self._last_timestamp = last_timestamp
+            found.transaction_id.size = 0
+            if not self._repeats(leg, &found):
                 return False
-        self._receipts.append(_receipt(PyByteArray_AS_STRING(self._receipt), self._open, first, self._names, &self._of))
-        self._note_transaction(id_, whole.fingerprint, self._command.span(whole.metadata), self._caller_span(), first)
-        return True
+        return _is_same(note.reference, self._command.span(whole.reference)) and _is_same(
+            note.metadata, self._command.span(whole.metadata)
+        )
+
+    cdef int _check_conditions(self, Text conditions, Py_ssize_t *index) except -1:
+        """index: set to that of the one that fails."""
+        cdef Log log = Log(self._command._payload, conditions.start, conditions.start + conditions.size, False)
+        cdef Names names = self._accounts.names
+        cdef Condition condition
+        cdef Span id_
+        cdef int32_t row
+        cdef wide least, most
+        cdef Py_ssize_t place
+        for place in range(_read_array(&log)):
+            _read_condition(&log, &condition)
+            index[0], id_ = place, self._command.span(condition.account_id)
+            row = names.row_of(_fingerprint(id_), id_)
+            if row == UNKNOWN:
+                return CONDITION_ACCOUNT_NOT_FOUND
+            least = most = <wide>self._of.credits_posted[row] - self._of.debits_posted[row]
+            if condition.with_holds:
+                least, most = least - self._of.debits_pending[row], most + self._of.credits_pending[row]
+            if condition.has_bound[0] and least < condition.bounds[0]:
+                return CONDITION_NOT_MET
+            if condition.has_bound[1] and most > condition.bounds[1]:
+                return CONDITION_NOT_MET
+        return CREATED
 
     cdef inline Span _caller_span(self) noexcept:
         return Span(PyBytes_AS_STRING(self._caller), Py_SIZE(self._caller))

@@ -137,8 +137,9 @@ class Run:
                 legs = [Transfer("", self.accounts[0], self.accounts[2], 2 ** (number % 40)) for number in range(size)]
             legs = [leg if leg.flags or dice.randrange(2) else replace(leg, id="") for leg in legs]
             self.ids += 1
-            made.append(Transaction(f"whole-{self.ids}", legs, metadata=dice.choice((None, *METADATA[:2], ESCAPED))))
-            if dice.random() < 0.02:
+            conditions = [self.maker.condition(dice) for _ in range(dice.choice((0, 0, 0, 0, 0, 1, 2)))]
+            made.append(Transaction(f"whole-{self.ids}", legs, conditions, dice.choice((None, *METADATA[:2], ESCAPED))))
+            if dice.random() < 0.08:
                 made[-1] = (
                     self.maker.changed_whole(dice, self.earlier(made)) if dice.randrange(2) else self.earlier(made)
                 )

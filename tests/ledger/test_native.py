@@ -15,6 +15,7 @@ from raftpay.ledger import (
     Account,
     AccountFlag,
     Command,
+    Condition,
     CreateAccounts,
     CreateTransfers,
     Ledger,
@@ -121,7 +122,12 @@ def test_transactions_that_are_scanned_can_be_decoded_and_damaged_ones_are_read_
     whole = msgspec.msgpack.encode([Transaction("t", legs, metadata={"k": "v"}), Transaction("u", legs[:1])])
     assert scan_transactions(whole) == 3
 
-    for events in (whole[:at] + bytes([byte]) + whole[at + 1 :] for at in range(len(whole)) for byte in range(256)):
+    bounded = msgspec.msgpack.encode([Transaction("v", legs[:1], [Condition("a", -300, None, True)])])
+    damaged = (
+        one[:at] + bytes([b]) + one[at + 1 :] for one in (whole, bounded) for at in range(len(one)) for b in range(256)
+    )
+
+    for events in damaged:
         count, payload = scan_transactions(events), b"\x04\x92\x01\x91\x92\x06" + events
         try:
             decoded = msgspec.msgpack.decode(events, type=list[Transaction])
