@@ -6,6 +6,7 @@ import pytest
 
 from raftpay.errors import WrongBooksError
 from raftpay.raft.books import Books
+from raftpay.raft.fitness import Fitness
 from raftpay.raft.handover import Handover
 from raftpay.raft.messages import TimeoutNow
 from tests.raft.lab import FREQUENT, Clock, Lab, simulated_clock
@@ -155,7 +156,7 @@ def test_a_leader_whose_books_are_in_doubt_asks_another_to_lead(clock: Clock, si
         member.engine.notes.books.sampled(member.engine.applied_index, digest)
     lab.propose(b"x")
     lab.run_s(0.2)
-    handover = Handover(leader, until=None, successors=lambda _: [])
+    handover = Handover(leader, until=None, successors=lambda _: [], vitals=None, fitness=Fitness())
     handover.tick()
 
     clock.now_s += 10
