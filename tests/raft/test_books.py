@@ -156,7 +156,7 @@ def test_a_leader_whose_books_are_in_doubt_asks_another_to_lead(clock: Clock, si
         member.engine.notes.books.sampled(member.engine.applied_index, digest)
     lab.propose(b"x")
     lab.run_s(0.2)
-    handover = Handover(leader, until=None, successors=lambda _: [], vitals=None, fitness=Fitness())
+    handover = Handover(leader, until=None, successors=lambda _: [], vitals=None, fitness=Fitness("n1", 8))
     handover.tick()
 
     clock.now_s += 10
