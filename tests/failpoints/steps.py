@@ -26,7 +26,7 @@ ACTS: Final = {
     "RealDisk._discard": "discard",
     "Archive.seal": "sealing",
     "Archive.take_in": "taking in",
-    "Archive._merge_runs": "merging",
+    "Index._merge": "merging",
     "write_chunk": "fetch",
     "SnapshotStore.receive": "install",
     "SnapshotStore.receive_file": "install",
