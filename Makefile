@@ -12,7 +12,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill test check bench bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
+.PHONY: demo drill dashboard-picture test check bench bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -33,6 +33,10 @@ demo: .venv
 # All disks of a cluster destroyed under load, and its books back from the backup.
 drill: .venv
 	$(BIN)/raftpay drill restore
+
+# The README's picture: a failover under load, as Firefox shows it.
+dashboard-picture: .venv .venv/programs
+	$(BIN)/python -m tests.gateway.browser docs/dashboard.png
 
 test: .venv .venv/programs
 	$(BIN)/python -m pytest $(SPREAD)

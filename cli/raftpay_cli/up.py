@@ -70,6 +70,7 @@ def up(
     After that the file is used as it is, and missing data is an error, never the start of a new ledger.
 
     It also serves the HTTP API and the dashboard, as `raftpay serve` does; DIR/gateway.url has the address.
+    Without TLS the dashboard has buttons that start a load, and kill, pause or slow a node.
 
     Each node appends its log to DIR/n1.log … Ctrl-C stops the nodes cleanly, a second one kills them; they never
     outlive this command. A node that dies by itself is reported, and stays down until `raftpay local start`.
@@ -83,17 +84,18 @@ def up(
             settings, cluster, [f"--lineage={lineage}", *([f"--http-port={http_port}"] if http_port else [])]
         )
     # Not at the top, because `down` and `--detach` need no HTTP server.
+    from raftpay.drills.tester import Tester  # noqa: PLC0415
     from raftpay.local.gateway import LocalGateway  # noqa: PLC0415
 
-    gateway = LocalGateway(cluster, port=http_port, lineage=lineage)
+    gateway, tester = LocalGateway(cluster, port=http_port, lineage=lineage), Tester(cluster)
 
     def on_ready(leader: str) -> None:
-        gateway.start()
+        gateway.start(tester.routes())
         _show_ready(settings, cluster, leader, {name: cluster.pid(name) for name in cluster.names})
         say(_what_next(cluster.directory, ending="Ctrl-C here stops the cluster."))
 
     async def supervise() -> Ending:
-        async with contextlib.aclosing(gateway):
+        async with contextlib.aclosing(tester), contextlib.aclosing(gateway):
             return await Supervisor(cluster, say=say, on_ready=on_ready).run()
 
     return settings.settle("The local cluster has run, and was stopped.", EXIT_CODES[asyncio.run(supervise())])

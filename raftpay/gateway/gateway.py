@@ -46,7 +46,7 @@ class Gateway:
         self.options: Final = options
         self._clients = Clients(options.addresses, options.nodes_ca, options.limits)
         self._feeds, self._doctors = Feeds(), Doctors()
-        self._site = Site(has_tokens=options.nodes_ca is not None)
+        self._site = Site(has_tokens=options.nodes_ca is not None, more_paths=[route.path for route in more_routes])
         self._routes: dict[str, dict[str, Route]] = {}
         for route in (*ROUTES, *more_routes):
             self._routes.setdefault(route.path, {})[route.method] = route
@@ -76,7 +76,8 @@ class Gateway:
             return self._site.reply(request.method, path)
         route, id_ = self._find(request.method, path)
         token = "" if self.options.nodes_ca is None else door.token_of(request)
-        lineage = None if route.method == "GET" else reading.lineage_of(request, self.options.lineage)
+        is_write = route.method != "GET" and route.writes_ledger
+        lineage = reading.lineage_of(request, self.options.lineage) if is_write else None
         try:
             # Before the body is read, so that strangers cannot fill the memory.
             reader = await self._clients.reader(token, source=request.remote or "")

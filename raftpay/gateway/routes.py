@@ -73,6 +73,7 @@ class Route:
     """takes, gives: media types. is_bulk: its body may be large. is_described: it is in the OpenAPI document.
 
     other_replies: what further statuses with the reply of 200 mean.
+    writes_ledger: False for a POST that needs no lineage, and so no node that answers.
     """
 
     method: str
@@ -83,6 +84,7 @@ class Route:
     is_bulk: bool = False
     creates: bool = False
     is_described: bool = True
+    writes_ledger: bool = True
     other_replies: dict[int, str] = field(default_factory=dict)
     # Any: type expressions.
     types: dict[str, Any] = field(default_factory=dict)

@@ -24,13 +24,15 @@ _POLICY: Final = "default-src 'self'; base-uri 'none'; form-action 'none'; frame
 
 
 class Site:
-    def __init__(self, *, has_tokens: bool) -> None:
+    def __init__(self, *, has_tokens: bool, more_paths: list[str]) -> None:
         self._files = {
             _PAGES.get(file.name, f"/{file.name}"): (_TYPES[suffix], file.read_bytes())
             for file in (resources.files(__package__) / "pages").iterdir()
             if (suffix := PurePath(file.name).suffix) in _TYPES
         }
         self._files["/openapi.json"] = JSON, msgspec.json.encode(document(ROUTES, has_tokens=has_tokens))
+        # For the dashboard, which would otherwise learn both from failed requests.
+        self._files["/gateway.json"] = JSON, msgspec.json.encode({"has_tokens": has_tokens, "more_paths": more_paths})
         self._files["/healthz"] = "text/plain", b"ok\n"
 
     def reply(self, method: str, path: str) -> web.Response:

@@ -3,11 +3,13 @@
 import asyncio
 import contextlib
 import socket
+from collections.abc import Sequence
 from typing import Final
 
 from raftpay.errors import ConfigError
 from raftpay.gateway import server
 from raftpay.gateway.gateway import Gateway, Options
+from raftpay.gateway.routes import Route
 from raftpay.local.cluster import GATEWAY_URL_NAME, LocalCluster, create_owned
 from raftpay.local.ports import LOOPBACK, free_ports
 
@@ -23,13 +25,13 @@ class LocalGateway:
         self._stop = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def start(self) -> None:
+    def start(self, more_routes: Sequence[Route]) -> None:
         """Call it once the nodes hold their ports. Raises ConfigError."""
         options = Options(self._cluster.addresses, server.nodes_ca_of(self._cluster.config.certificate), self._lineage)
         listener = self._listen(options)
         with open(self._cluster.directory / GATEWAY_URL_NAME, "w", opener=create_owned) as file:
             file.write(f"{server.url_of(listener, has_https=False)}\n")
-        self._task = asyncio.create_task(self._serve(Gateway(options), listener))
+        self._task = asyncio.create_task(self._serve(Gateway(options, more_routes), listener))
 
     async def aclose(self) -> None:
         self._stop.set()

@@ -1,13 +1,15 @@
-"""The cluster as a whole: its nodes, the doctor's findings, and the trial balance."""
+"""The cluster as a whole: its nodes and their activity, the doctor's findings, and the trial balance."""
 
 from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from raftpay.gateway.asked import Asked
 from raftpay.gateway.fields import Decimals, Sum, Timestamp, timestamp_of
 from raftpay.gateway.routes import Call, route
 from raftpay.health.findings import Diagnosis
 from raftpay.health.observed import Observed
+from raftpay.indicators import SAMPLES_MAX
 from raftpay.payments.money import exponent_of
 
 
@@ -39,6 +41,26 @@ class ClusterView(Struct):
     backup_age_s: Annotated[float | None, Meta(description="What a restore would lack; null without a backup.")]
     time: Timestamp
     nodes: list[NodeView]
+
+
+class Window(Asked, frozen=True):
+    seconds: Annotated[int, Meta(ge=1, le=SAMPLES_MAX, description="How far back.")] = 60
+
+
+class Second(Struct, gc=False):
+    """About one second of a node that led. The last seconds of one that was killed may be missing."""
+
+    node: str
+    time_s: Annotated[float, Meta(description="Its end, in seconds since the epoch.")]
+    span_s: Annotated[float, Meta(description="Its length; more than 1 if the node was held up.")]
+    events: Annotated[int, Meta(description="Transfers, accounts and operator actions answered.")]
+    commit_s: Annotated[float | None, Meta(description="Typical time from reading a write to its reply.")]
+    commit_max_s: Annotated[float | None, Meta(description="The longest such time.")]
+
+
+class Activity(Struct):
+    time_s: Annotated[float, Meta(description="Now, in seconds since the epoch.")]
+    items: Annotated[list[Second], Meta(description="The oldest first.")]
 
 
 class Totals(Struct):
@@ -92,6 +114,20 @@ async def get_cluster(call: Call) -> ClusterView:
 async def get_findings(call: Call) -> Diagnosis:
     """Get what `raftpay doctor` says."""
     return (await call.doctors.examine(call.client))[1]
+
+
+@route("GET", "/v1/activity")
+async def get_activity(call: Call, query: Window) -> Activity:
+    """Get the rate and latency of writes, second by second."""
+    nodes, diagnosis = await call.doctors.examine(call.client)
+    now_s = diagnosis.time_s
+    items = [
+        Second(node.name, node.time_of(one), one.span_s, one.events, one.commit_s, one.commit_max_s)
+        for node in nodes
+        for one in node.between(now_s - query.seconds, now_s)
+        if one.is_leader or one.events
+    ]
+    return Activity(now_s, sorted(items, key=lambda second: second.time_s))
 
 
 @route("GET", "/v1/trial-balance")

@@ -1,14 +1,10 @@
 // Shows openapi.json as a page.
 
+import { element } from "./elements.js";
+
 const api = await (await fetch("openapi.json")).json();
 const main = document.querySelector("main");
 const nav = document.querySelector("nav");
-
-function element(tag, attributes, ...children) {
-  const made = Object.assign(document.createElement(tag), attributes);
-  made.append(...children);
-  return made;
-}
 
 // The descriptions use only `code` and **bold**.
 function marked(text = "") {

@@ -1,0 +1,85 @@
+// Requests to the gateway, and the token that goes with them. No cookie: a foreign page could make the browser send it.
+
+import { byId, write } from "./elements.js";
+
+const TOKEN = "raftpay-token";
+const REFUSAL = "raftpay-refusal";
+// Longer than the gateway's default deadline, so that its own explanation arrives.
+const TIMEOUT_S = 15;
+
+// status: 0 if the gateway did not answer.
+export class Failure extends Error {
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+async function send(path, { body, timeout_s = TIMEOUT_S, token = sessionStorage.getItem(TOKEN) } = {}) {
+  const headers = { ...(token && { Authorization: `Bearer ${token}` }), ...(body && { "Content-Type": "application/json" }) };
+  const signal = AbortSignal.timeout(timeout_s * 1000);
+  let reply, content;
+  try {
+    reply = await fetch(path, { method: body ? "POST" : "GET", headers, body: JSON.stringify(body), signal });
+    content = await reply.json();
+  } catch {
+    throw new Failure(0, "The gateway does not answer.");
+  }
+  if (!reply.ok) throw new Failure(reply.status, content.detail ?? reply.statusText);
+  return content;
+}
+
+// Throws a Failure.
+export async function ask(path, options) {
+  try {
+    return await send(path, options);
+  } catch (failure) {
+    if (failure.status === 401) signOut(failure.message);
+    throw failure;
+  }
+}
+
+// Reloads, so that nothing stays of what the token was allowed to see.
+export function signOut(refusal = "") {
+  sessionStorage.removeItem(TOKEN);
+  sessionStorage.setItem(REFUSAL, refusal);
+  location.reload();
+}
+
+// One request tries the token, because the gateway counts each wrong one.
+async function refusalOf(token) {
+  try {
+    await send("v1/cluster", { token });
+  } catch (failure) {
+    if ([401, 429].includes(failure.status)) return failure.message;
+  }
+  return "";
+}
+
+export async function signIn() {
+  const form = byId("sign-in");
+  const input = form.querySelector("input");
+  let token = sessionStorage.getItem(TOKEN);
+  let refusal = sessionStorage.getItem(REFUSAL);
+  sessionStorage.removeItem(REFUSAL);
+  sessionStorage.removeItem(TOKEN);
+  form.addEventListener("submit", (event) => event.preventDefault());
+  while (!token || (refusal = await refusalOf(token))) {
+    write(byId("sign-in-error"), refusal ? `The token was refused: ${refusal}` : "");
+    form.hidden = false;
+    input.select();
+    input.focus();
+    await new Promise((resolve) => form.addEventListener("submit", resolve, { once: true }));
+    token = input.value.trim();
+  }
+  sessionStorage.setItem(TOKEN, token);
+  form.reset();
+  form.hidden = true;
+}
+
+// Runs `step` again and again while the page is visible, until it returns false.
+export async function repeat(pause_s, step) {
+  while (document.hidden || (await step()) !== false) {
+    await new Promise((resolve) => setTimeout(resolve, pause_s * 1000));
+  }
+}

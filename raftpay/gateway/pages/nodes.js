@@ -1,0 +1,90 @@
+// The nodes, as a picture and as a list. Each has a colour, which the charts use too.
+
+import { byId, count, element, shape, show, write } from "./elements.js";
+import { nodeButtons } from "./tester.js";
+
+const MIDDLE = 210;
+const RADIUS = 27;
+const CROWN = "M-11 0-13-13-6-7 0-16 6-7 13-13 11 0z";
+
+export const colourOf = (index) => `colour-${index % 5}`;
+
+// kind: leader, follower (or candidate), down, or unknown.
+function describe(name, seen, testing, isKnown) {
+  const node = seen?.cluster.nodes.find((one) => one.name === name);
+  const process = testing?.nodes.find((one) => one.name === name);
+  const finding = seen?.diagnosis.findings.find((one) => one.node === name);
+  const about = { name, process, details: [node?.zone, process?.sickness].filter(Boolean) };
+  if (!isKnown || !node) return { ...about, kind: "unknown", role: "unknown" };
+  if (process && process.state !== "running") return { ...about, kind: "down", role: process.state };
+  if (node.role === "unreachable") return { ...about, kind: "down", role: "no answer" };
+  // One that is cut off may still believe that it leads.
+  const leads = name === seen.cluster.leader;
+  const role = node.role === "leader" && !leads ? "leader, not serving" : node.is_voter ? node.role : "learner";
+  const details = [`lag ${count(node.lag)}`, ...about.details];
+  return { ...about, kind: leads ? "leader" : "follower", role, details, term: node.term, cause: finding?.cause };
+}
+
+function placeOf(index, all) {
+  const angle = (2 * Math.PI * index) / all;
+  // An odd number of nodes reaches further up than down.
+  const low = all % 2 ? Math.cos(Math.PI / all) : 1;
+  const height = 128 / (1 + low);
+  return { x: MIDDLE + (all > 3 ? 130 : 115) * Math.sin(angle), y: 52 + height * (1 - Math.cos(angle)) };
+}
+
+function drawRing(nodes) {
+  const places = nodes.map((_, index) => placeOf(index, nodes.length));
+  const links = nodes.flatMap((one, first) => nodes.slice(0, first).map((other, second) => {
+    const kinds = [one.kind, other.kind];
+    const kind = kinds.includes("down") ? "cut" : kinds.includes("leader") ? "led" : "";
+    const colour = colourOf(one.kind === "leader" ? first : second);
+    const [from, to] = [places[first], places[second]];
+    return shape("line", { class: `link ${kind} ${colour}`, x1: from.x, y1: from.y, x2: to.x, y2: to.y });
+  }));
+  const discs = nodes.map((node, index) => {
+    const { x, y } = places[index];
+    const side = x < MIDDLE - 1 ? -1 : 1;
+    const label = { x: side * (RADIUS + 13), "text-anchor": side < 0 ? "end" : "start" };
+    return shape(
+      "g", { class: `node ${node.kind} ${colourOf(index)}`, transform: `translate(${x} ${y})` },
+      shape("circle", { class: "halo", r: RADIUS + 7 }),
+      shape("circle", { class: "disc", r: RADIUS }),
+      shape("path", { class: "crown", d: CROWN, transform: `translate(0 ${-RADIUS - 4})` }),
+      shape("text", { class: "name", y: 6 }, node.name.length > 5 ? `…${node.name.slice(-4)}` : node.name),
+      shape("text", { class: "role", y: node.cause ? -3 : 5, ...label }, node.role.split(",")[0]),
+      shape("text", { class: "cause", y: 13, ...label }, node.cause?.replaceAll("_", " ") ?? ""),
+    );
+  });
+  const terms = nodes.map((node) => node.term).filter(Boolean);
+  write(byId("term"), terms.length ? `term ${Math.max(...terms)}` : "");
+  show(byId("ring"), ...links, ...discs);
+}
+
+// By name. They last, so that a button keeps the focus.
+const rows = new Map();
+
+function rowOf(name) {
+  if (!rows.has(name)) {
+    const [role, details, buttons] = [element("span", { class: "role" }), element("span", { class: "quiet" }), nodeButtons(name)];
+    const whole = element("li", { "data-node": name }, element("p", { class: "live" }, element("b", {}, name), role, details), buttons.whole);
+    rows.set(name, { whole, role, details, buttons });
+  }
+  return rows.get(name);
+}
+
+export function drawNodes(seen, testing, isKnown) {
+  const names = (seen?.cluster.nodes ?? testing?.nodes ?? []).map((node) => node.name);
+  const nodes = names.map((name) => describe(name, seen, testing, isKnown));
+  drawRing(nodes);
+  const list = byId("node-list");
+  if ([...list.children].map((row) => row.dataset.node).join() !== names.join()) list.replaceChildren(...names.map((name) => rowOf(name).whole));
+  nodes.forEach((node, index) => {
+    const row = rowOf(node.name);
+    row.whole.className = `${node.kind} ${colourOf(index)}`;
+    write(row.role, node.role);
+    write(row.details, node.details.join(" · "));
+    row.details.title = row.details.textContent;
+    row.buttons.update(node.process);
+  });
+}

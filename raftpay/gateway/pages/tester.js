@@ -1,0 +1,91 @@
+// The buttons and counts of a cluster of `raftpay up`. `testing` is the answer of GET /v1/tester.
+
+import { byId, count, element, span, write } from "./elements.js";
+import { ask } from "./gateway.js";
+
+// The supervisor watches a starting node for a while, and takes one order after another.
+const ORDER_TIMEOUT_S = 70;
+let refresh;
+let isLoadRunning = false;
+
+// Not `disabled`, which would take the focus away.
+const enable = (button, isEnabled) => button.setAttribute("aria-disabled", !isEnabled);
+
+// orderOf: gives the path and the body at the time of the click.
+function onClick(button, orderOf) {
+  button.onclick = async (event) => {
+    // The second click of a double click would undo the first, or kill the next leader.
+    if (event.detail > 1 || button.ariaDisabled === "true" || button.ariaBusy === "true") return;
+    const [path, body] = orderOf();
+    button.ariaBusy = "true";
+    write(byId("order-note"), "");
+    await ask(path, { body, timeout_s: ORDER_TIMEOUT_S }).catch((failure) => write(byId("order-note"), failure.message));
+    await refresh();
+    button.ariaBusy = "false";
+  };
+  return button;
+}
+
+export function nodeButtons(node) {
+  const make = () => {
+    const button = element("button", { type: "button" });
+    return onClick(button, () => ["v1/tester/node", { node, action: button.dataset.action }]);
+  };
+  const buttons = Array.from({ length: 6 }, make);
+  const whole = element("p", { class: "orders" }, ...buttons);
+
+  function update(process) {
+    whole.hidden = !process;
+    if (!process) return;
+    const isAlive = ["running", "paused"].includes(process.state);
+    const offers = [
+      isAlive ? ["kill", "Kill", true] : ["start", "Start", true],
+      process.state === "paused" ? ["resume", "Resume", true] : ["pause", "Pause", isAlive],
+      ["disk", "Slow disk", isAlive],
+      ["cpu", "Slow CPU", isAlive],
+      ["link", "Slow link", isAlive],
+      ["cure", "Cure", Boolean(process.sickness)],
+    ];
+    offers.forEach(([action, label, isEnabled], index) => {
+      const button = buttons[index];
+      button.dataset.action = action;
+      button.ariaLabel = `${label} ${node}`;
+      write(button, label);
+      enable(button, isEnabled);
+    });
+  }
+  return { whole, update };
+}
+
+function noteOf(load) {
+  if (!load) return "The load pays 200 times a second in the test currency XTS. Its accounts and payments stay in this ledger.";
+  if (load.failure) return `The load has failed: ${load.failure}`;
+  if (load.unchecked) return `The counts are from the last check: ${load.unchecked}.`;
+  const refused = load.refused ? ` The ledger refused ${count(load.refused)}.` : "";
+  return `Every acknowledged payment of this load is looked up in the ledger, and the balances must add up.${refused}`;
+}
+
+export function drawTester(testing) {
+  if (!testing) return;
+  const { load } = testing;
+  isLoadRunning = Boolean(load?.is_running);
+  write(byId("load"), isLoadRunning ? "Stop load" : "Start load");
+  write(byId("load-note"), noteOf(load));
+  write(byId("acknowledged"), count(load?.acknowledged));
+  write(byId("checked"), count(load?.count?.judged));
+  write(byId("wait"), load?.acknowledged ? span(load.wait_max_s) : "–");
+  // A payment that was altered is lost as it was made.
+  const found = load?.count && { lost: load.count.lost + load.count.altered, doubled: load.count.doubled };
+  for (const name of ["lost", "doubled"]) {
+    write(byId(name), count(found?.[name]));
+    byId(name).className = found?.[name] ? "bad" : found && !load.unchecked ? "good" : "";
+  }
+}
+
+// askTester: fetches `testing` and draws the page.
+export function startTester(askTester) {
+  refresh = askTester;
+  byId("tester").hidden = false;
+  onClick(byId("load"), () => ["v1/tester/load", { is_running: !isLoadRunning }]);
+  onClick(byId("kill-leader"), () => ["v1/tester/node", { node: "leader", action: "kill" }]);
+}
