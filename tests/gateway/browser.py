@@ -118,7 +118,7 @@ class Browser(webdriver.Firefox):
 
     def number(self, selector: str) -> int:
         """Waits until there is one."""
-        return int(self.wait(lambda: self.texts(selector)[0].replace(",", "").strip("–")))
+        return int(self.wait(lambda: self.texts(selector)[0].replace(",", "").strip("\N{EN DASH}")))
 
 
 @contextlib.contextmanager

@@ -1,8 +1,9 @@
-"""The dashboard in Firefox, in front of one `raftpay up`. The last tests break that cluster, and end it."""
+"""The dashboard in Firefox, in front of one `raftpay up`."""
 
+import contextlib
 import re
 import signal
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import pytest
 from selenium.webdriver import ActionChains, Keys
@@ -35,6 +36,28 @@ def page(browser):
     assert browser.errors == []
 
 
+@pytest.fixture(scope="module")
+def clusters():
+    with contextlib.ExitStack() as stack:
+        yield stack, []
+
+
+@pytest.fixture
+def up(clusters, page, tmp_path_factory):
+    """The gateway and the process of `raftpay up`, shown in the page. It is shared until a test ends it."""
+    stack, started = clusters
+    if not started or started[-1][1].poll() is not None:
+        web, process = stack.enter_context(raftpay_up(tmp_path_factory.mktemp("up") / "data"))
+        for name in ("bank", "ann", quote(HOSTILE_ID, safe="")):
+            web.make(f"/v1/accounts/{name}", currency="EUR", reference=HOSTILE, metadata={"<i>": HOSTILE})
+        assert web.pay("big", "bank", "ann", 2**53 + 1, metadata={"order": "1001"}).status == 201
+        assert web.pay("small", "ann", HOSTILE_ID, 5, reference=HOSTILE, metadata={"<i>": HOSTILE}).status == 201
+        started.append((web, process))
+    page.get(started[-1][0].url)
+    page.leader()
+    return started[-1]
+
+
 def press(page, *keys):
     ActionChains(page).send_keys(*keys).perform()
 
@@ -52,107 +75,96 @@ def ledger(page, **asked):
     page.execute_script("location.hash = arguments[0]", urlencode(asked))
     page.wait(lambda: page.texts("#ledger-title bdi") == list(asked.values()))
     page.wait_for_text("#ledger-time", "as of")
-    return page.execute_script(
-        "return [...document.querySelectorAll('#ledger tbody tr')].map((row) => [...row.cells].map((c) => c.textContent))"
-    )
+    rows = "[...document.querySelectorAll('#ledger tbody tr')]"
+    return page.execute_script(f"return {rows}.map((row) => [...row.cells].map((cell) => cell.textContent))")
 
 
-class TestUp:
-    @pytest.fixture(scope="class")
-    @staticmethod
-    def up(browser, tmp_path_factory):
-        with raftpay_up(tmp_path_factory.mktemp("up") / "data") as (web, process):
-            for name in ("bank", "ann", "%3Cb%3Ex%3C%2Fb%3E%2F%23%3F%26%2541"):
-                web.make(f"/v1/accounts/{name}", currency="EUR", reference=HOSTILE, metadata={"<i>": HOSTILE})
-            assert web.pay("big", "bank", "ann", 2**53 + 1, metadata={"order": "1001"}).status == 201
-            assert web.pay("small", "ann", HOSTILE_ID, 5, reference=HOSTILE, metadata={"<i>": HOSTILE}).status == 201
-            browser.get(web.url)
-            browser.leader()
-            assert browser.errors == []
-            yield web, process
+def test_a_statement_is_opened_by_keyboard_and_has_exact_amounts(up, page):
+    tab_to(page, "#search input")
+    press(page, "an", Keys.ENTER)
+    page.wait_for_text("#ledger h3", "Accounts that begin")
+    tab_to(page, "#ledger a")
+    press(page, Keys.ENTER)
 
-    def test_a_statement_is_opened_by_keyboard_and_has_exact_amounts(self, up, page):
-        tab_to(page, "#search input")
-        press(page, "an", Keys.ENTER)
-        page.wait_for_text("#ledger h3", "Accounts that begin")
-        tab_to(page, "#ledger a")
-        press(page, Keys.ENTER)
+    page.wait_for_text("#ledger-title", "Statement of ann")
+    assert [row[-2:] for row in ledger(page, account="ann")] == [
+        ["-0.05", "90,071,992,547,409.88"],
+        ["+90,071,992,547,409.93", "90,071,992,547,409.93"],
+    ]
+    page.wait_for_text("#totals tr", "EUR390,071,992,547,409.98")
 
-        page.wait_for_text("#ledger-title", "Statement of ann")
-        assert [row[-2:] for row in ledger(page, account="ann")] == [
-            ["-0.05", "90,071,992,547,409.88"],
-            ["+90,071,992,547,409.93", "90,071,992,547,409.93"],
-        ]
-        page.wait_for_text("#totals tr", "EUR390,071,992,547,409.98")
 
-    def test_the_search_finds_ids_references_and_metadata(self, up, page):
-        assert [row[1] for row in ledger(page, search="small")] == ["small"]
-        assert [row[1] for row in ledger(page, search="order=1001")] == ["big"]
-        assert [row[1] for row in ledger(page, search=HOSTILE)] == ["open", "open", "open", "small"]
-        assert ledger(page, search="nobody") == []
-        assert page.texts("#ledger-body p")[0].startswith("Nothing found")
+def test_the_search_finds_ids_references_and_metadata(up, page):
+    assert [row[1] for row in ledger(page, search="small")] == ["small"]
+    assert [row[1] for row in ledger(page, search="order=1001")] == ["big"]
+    assert [row[1] for row in ledger(page, search=HOSTILE)] == ["open", "open", "open", "small"]
+    assert ledger(page, search="nobody") == []
+    assert page.texts("#ledger-body p")[0].startswith("Nothing found")
 
-    def test_hostile_text_stays_text(self, up, page):
-        ledger(page, search="<b>")
-        page.one("#ledger a").click()
-        page.wait_for_text("#ledger-title", f"Statement of {HOSTILE_ID}")
 
-        assert [row[3] for row in ledger(page, account=HOSTILE_ID)] == [f"{HOSTILE}<i>={HOSTILE}"]
-        assert page.texts("#ledger :is(img, script, b, i)") == []
+def test_hostile_text_stays_text(up, page):
+    ledger(page, search="<b>")
+    page.one("#ledger a").click()
+    page.wait_for_text("#ledger-title", f"Statement of {HOSTILE_ID}")
 
-    def test_a_phone_need_not_scroll_sideways(self, up, page):
-        ledger(page, account="ann")
-        page.resize(360, 700)
-        widths = page.execute_script("return [document.documentElement.scrollWidth, innerWidth]")
-        page.resize(1240, 900)
+    assert [row[3] for row in ledger(page, account=HOSTILE_ID)] == [f"{HOSTILE}<i>={HOSTILE}"]
+    assert page.texts("#ledger :is(img, script, b, i)") == []
 
-        assert widths[0] <= widths[1] == 360
 
-    def test_a_foreign_page_cannot_press_the_buttons(self, up):
-        web, _ = up
+def test_a_phone_need_not_scroll_sideways(up, page):
+    ledger(page, account="ann")
+    page.resize(360, 700)
+    widths = page.execute_script("return [document.documentElement.scrollWidth, innerWidth]")
+    page.resize(1240, 900)
 
-        assert web("POST", "/v1/tester/node", KILL, Origin="http://shop.example").status == 403
-        assert web("POST", "/v1/tester/node", KILL, Content_Type="text/plain").status == 415
-        assert web("POST", "/v1/tester/node", {"node": "n9", "action": "disk"}).status == 422
-        assert web.get("/v1/tester")["deeds"] == []
+    assert widths[0] <= widths[1] == 360
 
-    def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(self, up, page):
-        _, process = up
-        page.one("#load").click()
-        page.wait(lambda: page.number("#checked"))
 
-        killed = page.leader()
-        page.order(killed, "kill")
-        page.wait_for_text(f'[data-node="{killed}"] .role', "killed")
-        page.wait_for_text("#rate-legend", f"{page.leader(other_than=killed)} led")
-        page.wait_for_text("#rate text.deed", f"{killed} killed")
-        page.wait_for_text("#sentence", f"needs attention: {killed} is down")
-        page.order(killed, "start")
-        page.wait_for_text(f'[data-node="{killed}"] .quiet', "lag")
+def test_a_foreign_page_cannot_press_the_buttons(up):
+    web, _ = up
 
-        paused = page.leader()
-        page.order(paused, "pause")
-        page.wait_for_text(f'[data-node="{paused}"] .role', "paused")
-        page.leader(other_than=paused)
-        paid = page.number("#acknowledged")
-        page.order(paused, "disk")
-        page.wait_for_text(f'[data-node="{paused}"] .quiet', "fsync")
-        page.order(paused, "cure")
-        page.order(paused, "resume")
+    assert web("POST", "/v1/tester/node", KILL, Origin="http://shop.example").status == 403
+    assert web("POST", "/v1/tester/node", KILL, Content_Type="text/plain").status == 415
+    assert web("POST", "/v1/tester/node", {"node": "n9", "action": "disk"}).status == 422
+    assert web.get("/v1/tester")["deeds"] == []
 
-        page.wait(lambda: page.number("#checked") > paid)
-        assert (page.number("#lost"), page.number("#doubled")) == (0, 0)
 
-        # A payment that no payer made counts as one too many.
-        web, _ = up
-        debit, credit = (one["id"] for one in web.get("/v1/accounts?prefix=load-&limit=2")["items"])
-        page.wait(lambda: web.pay("again", debit, credit, 1).status in (200, 201))
-        page.wait(lambda: page.number("#doubled") == 1)
+def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(up, page):
+    web, process = up
+    page.one("#load").click()
+    page.wait(lambda: page.number("#checked"))
 
-        process.send_signal(signal.SIGTERM)
-        assert process.wait(90) == 0
-        page.wait_for_text("#sentence", "The gateway does not answer")
-        assert page.texts("#node-list .role") == ["unknown"] * 3
+    killed = page.leader()
+    page.order(killed, "kill")
+    page.wait_for_text(f'[data-node="{killed}"] .role', "killed")
+    page.wait_for_text("#rate-legend", f"{page.leader(other_than=killed)} led")
+    page.wait_for_text("#rate text.deed", f"{killed} killed")
+    page.wait_for_text("#sentence", f"needs attention: {killed} is down")
+    page.order(killed, "start")
+    page.wait_for_text(f'[data-node="{killed}"] .quiet', "lag")
+
+    paused = page.leader()
+    page.order(paused, "pause")
+    page.wait_for_text(f'[data-node="{paused}"] .role', "paused")
+    page.leader(other_than=paused)
+    paid = page.number("#acknowledged")
+    page.order(paused, "disk")
+    page.wait_for_text(f'[data-node="{paused}"] .quiet', "fsync")
+    page.order(paused, "cure")
+    page.order(paused, "resume")
+
+    page.wait(lambda: page.number("#checked") > paid)
+    assert (page.number("#lost"), page.number("#doubled")) == (0, 0)
+
+    # A payment that no payer made counts as one too many.
+    debit, credit = (one["id"] for one in web.get("/v1/accounts?prefix=load-&limit=2")["items"])
+    page.wait(lambda: web.pay("again", debit, credit, 1).status in (200, 201))
+    page.wait(lambda: page.number("#doubled") == 1)
+
+    process.send_signal(signal.SIGTERM)
+    assert process.wait(90) == 0
+    page.wait_for_text("#sentence", "The gateway does not answer")
+    assert page.texts("#node-list .role") == ["unknown"] * 3
 
 
 def test_a_cluster_with_tls_asks_for_a_token_and_has_no_buttons(page, secure_cluster):

@@ -2,6 +2,7 @@
 
 import { element } from "./elements.js";
 
+document.documentElement.style.colorScheme = localStorage.getItem("raftpay-theme") ?? "";
 const api = await (await fetch("openapi.json")).json();
 const main = document.querySelector("main");
 const nav = document.querySelector("nav");
@@ -25,7 +26,7 @@ function typeOf(schema) {
   if (schema.enum) return [schema.enum.map((value) => JSON.stringify(value)).join(", ")];
   if (schema.items) return ["list of ", ...typeOf(schema.items)];
   if (schema.additionalProperties) return ["map of ", ...typeOf(schema.additionalProperties)];
-  return [schema.type];
+  return [schema.multipleOf === 1 ? "integer" : schema.type];
 }
 
 function table(caption, rows) {
