@@ -98,7 +98,7 @@ class Tester:
     async def _get(self, call: Call, query: Window) -> Testing:
         cluster = self._cluster
         nodes = [Process(name, cluster.state(name), str(cluster.sickness(name))) for name in cluster.names]
-        return Testing(nodes, list(self._deeds), self._load and self._load.progress(query.seconds))
+        return Testing(nodes, list(self._deeds), self._load.progress(query.seconds) if self._load else None)
 
     async def _order_node(self, call: Call, body: NodeOrder) -> Deed:
         asked_s = time.time()

@@ -74,6 +74,7 @@ export async function signIn() {
   }
   sessionStorage.setItem(TOKEN, token);
   form.reset();
+  write(byId("sign-in-error"), "");
   form.hidden = true;
 }
 
