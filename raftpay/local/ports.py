@@ -72,5 +72,5 @@ def _ephemeral_low() -> int:
     try:
         return int(_EPHEMERAL_RANGE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
-        # The range that IANA reserves for this, if the kernel does not say.
-        return 49_152
+        # If the kernel does not say: Linux begins here, other systems higher.
+        return 32_768
