@@ -8,6 +8,7 @@ adds no token by itself.
 import re
 import time
 from collections import OrderedDict
+from functools import lru_cache
 from typing import Final
 
 from aiohttp import web
@@ -28,10 +29,15 @@ def token_of(request: web.BaseRequest) -> str:
     return found[1]
 
 
+@lru_cache(maxsize=16)
+def _is_local(host: str) -> bool:
+    found = _HOST.fullmatch(host)
+    return found is not None and is_loopback(found[1] or found[2])
+
+
 def check_local(request: web.BaseRequest) -> None:
     host = request.headers.get("Host", "localhost").lower()
-    found = _HOST.fullmatch(host)
-    if found is None or not is_loopback(found[1] or found[2]):
+    if not _is_local(host):
         raise problem(
             "foreign_page",
             f"found Host {host[:80]!r}, expected localhost or a loopback address: this cluster has no TLS and no "

@@ -17,6 +17,7 @@ from raftpay.gateway.asked import Asked
 from raftpay.gateway.clients import Clients, restored
 from raftpay.gateway.doctors import Doctors
 from raftpay.gateway.feeds import Feeds
+from raftpay.gateway.foreseen import Foreseen
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem, problem_of
 from raftpay.gateway.routes import HEADERS, LINEAGE, Call, Route
@@ -45,7 +46,7 @@ class Gateway:
     def __init__(self, options: Options, more_routes: Sequence[Route] = ()) -> None:
         self.options: Final = options
         self._clients = Clients(options.addresses, options.nodes_ca, options.limits)
-        self._feeds, self._doctors = Feeds(), Doctors()
+        self._feeds, self._doctors, self._foreseen = Feeds(), Doctors(), Foreseen()
         self._site = Site(has_tokens=options.nodes_ca is not None, more_paths=[route.path for route in more_routes])
         self._routes: dict[str, dict[str, Route]] = {}
         for route in (*ROUTES, *more_routes):
@@ -81,7 +82,9 @@ class Gateway:
         try:
             # Before the body is read, so that strangers cannot fill the memory.
             reader = await self._clients.reader(token, source=request.remote or "")
-            call = Call(request, id_ and reading.check_id(id_, "id"), reader, self._feeds, self._doctors)
+            call = Call(
+                request, id_ and reading.check_id(id_, "id"), reader, self._feeds, self._doctors, self._foreseen
+            )
             reply = await self._run(route, call, token, lineage)
         except ClientError as error:
             raise self._problem_of(error, token, lineage) from error

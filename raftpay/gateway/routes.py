@@ -17,6 +17,7 @@ from aiohttp import web
 from raftpay.client import AsyncClient
 from raftpay.gateway.doctors import Doctors
 from raftpay.gateway.feeds import Feeds
+from raftpay.gateway.foreseen import Foreseen
 
 JSON: Final = "application/json"
 XML: Final = "application/xml"
@@ -43,6 +44,7 @@ class Call:
     client: AsyncClient
     feeds: Feeds
     doctors: Doctors
+    foreseen: Foreseen
     status: int = 200
     headers: dict[str, str] = field(default_factory=dict)
     stream: web.StreamResponse = field(init=False)

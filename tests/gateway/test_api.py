@@ -35,6 +35,13 @@ def test_a_repeated_request_gets_the_same_answer_and_pays_once(web, accounts):
     assert web("PUT", f"/v1/accounts/{bank}", {"currency": "EUR"}).status == 200
 
 
+def test_the_reply_is_the_ledgers_record_also_where_it_was_not_looked_up(web, accounts):
+    for id_ in ("teaches", "foreseen"):
+        made = web.pay(id_, *accounts, 5, reference="é", code=7, metadata={"z": "", "ä": "1", "a": "2"})
+
+        assert (made.status, made.data) == (201, web("GET", f"/v1/transfers/{id_}").data)
+
+
 def test_amounts_beyond_2_to_the_53_stay_exact(web, accounts):
     assert web.pay("large", *accounts, 2**63 - 1)["amount"] == str(2**63 - 1)
     assert web.pay("too-large", *accounts, 2**63).verdict == (422, "amount_invalid", "no", "never")

@@ -20,9 +20,17 @@ from raftpay.gateway.fields import (
     last_instant,
 )
 from raftpay.gateway.problems import problem
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.routes import LINEAGE, Call, route
 from raftpay.gateway.views import PageOf, TransferView
-from raftpay.ledger import AccountQuery, Page, Transfer, TransferFlag, TransferQuery, TransferRecord
+from raftpay.ledger import (
+    AccountQuery,
+    CreateTransferResult,
+    Page,
+    Transfer,
+    TransferFlag,
+    TransferQuery,
+    TransferRecord,
+)
 
 Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a hold expires; 0 for never.")]
 Checked = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
@@ -125,8 +133,16 @@ def _event(id_: str, body: NewTransfer | NewHold, flags: int = 0, timeout_s: int
 
 
 async def _make(call: Call, transfer: Transfer) -> TransferView:
-    judge(call, await call.client.create_transfer(transfer))
-    return TransferView.of(await read_back(call.client.lookup_transfers([transfer.id])))
+    client, lineage = call.client, call.headers[LINEAGE]
+    outcome = await client.create_transfer(transfer)
+    judge(call, outcome)
+    is_new = outcome.result is CreateTransferResult.CREATED
+    record = call.foreseen.try_record(client, lineage, transfer, outcome.timestamp) if is_new else None
+    if record is None:
+        record = await read_back(client.lookup_transfers([transfer.id]))
+        if is_new:
+            call.foreseen.learn(client, lineage, record)
+    return TransferView.of(record)
 
 
 async def _settle(call: Call, key: str, body: Settlement, flag: TransferFlag) -> TransferView:
