@@ -92,21 +92,22 @@ def export(
     with opening as source:
         done = exporting.export(source, store, until_ns, _progress())
         doubts.append(source.doubt)
-    _show(done, is_json=settings.is_json)
+    is_short, notes = done.until_ns < until_ns, list[str]()
     if done.until_ns > min(until_ns, source.until):
-        say("The target was already exported beyond that point. Rows are never removed from it.")
-    if done.until_ns >= until_ns:
-        return ExitCode.OK
-    if until is not None:
-        ends = f"The history here ends at {moment(done.until_ns)}, before --until."
-        if is_current:
-            say(ends)
-        else:
-            doubts.append(ends)
-    if not any(doubts):
-        return ExitCode.OK
-    say(" ".join((*filter(None, doubts), "A later run adds what is missing.")))
-    return ExitCode.INCOMPLETE
+        notes.append("The target was already exported beyond that point. Rows are never removed from it.")
+    if until is not None and is_short:
+        # If a leader has confirmed the end, the ledger was merely idle.
+        (notes if is_current else doubts).append(f"The history here ends at {moment(done.until_ns)}, before --until.")
+    code = ExitCode.OK
+    if is_short and any(doubts):
+        code = ExitCode.INCOMPLETE
+        notes.append(" ".join((*filter(None, doubts), "A later run adds what is missing.")))
+    if done.files:
+        settings.settle(f"The history is exported up to {moment(done.until_ns)}.", code)
+    _show(done, is_json=settings.is_json)
+    for note in notes:
+        say(note)
+    return code
 
 
 def _backup(

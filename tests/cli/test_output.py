@@ -94,6 +94,7 @@ CHANGES = [
     "account update alice --metadata tier=gold",
     "account freeze alice",
     "pay town/payments.csv",
+    "export --to history",
     "member add n9 --peer 127.0.0.1:1 --client 127.0.0.1:2",
     "member remove n9",
     "member lead n2",

@@ -125,6 +125,7 @@ def test_commands_that_only_talk_to_nodes_need_no_server() -> None:
     expected = [
         "demo",
         "sql",
+        "export",
         "backup",
         "restore",
         "recover",
