@@ -40,7 +40,7 @@ def run(simulation: Simulation) -> None:
 
 @pytest.mark.parametrize("ending", [Ending.SWITCH, Ending.PROMOTION])
 def test_payers_go_on_at_the_standby_under_all_faults(ending: Ending) -> None:
-    simulation = Simulation(Plan(31, requests=150, story=Story(ending=ending, lease_s=LEASE_S, fair=FAIRER)))
+    simulation = Simulation(Plan(32, requests=150, story=Story(ending=ending, lease_s=LEASE_S, fair=FAIRER)))
 
     run(simulation)
 
