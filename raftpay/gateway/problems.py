@@ -94,12 +94,14 @@ def refusal(result: Result, *, reason: Result | None = None, field: str = "", sp
     status = HTTPStatus.CONFLICT if is_state else HTTPStatus.UNPROCESSABLE_ENTITY
     # Something did take effect under this id, and may be the very payment that its sender means.
     is_taken = result.iso_reason == _DUPLICATION and not is_state
+    # The ledger has not judged this id. If the chain was sent before in another form, it may be in effect.
+    is_unjudged = result.wire_name == "linked_event_failed"
     return Problem(
         title=status.phrase,
         status=status.value,
         detail=result.sentence if reason is None else f"{result.sentence} The first answer was: {reason.sentence}",
         code=result.wire_name,
-        happened="not_this_time" if is_taken else "no",
+        happened="not_this_time" if is_taken or is_unjudged else "no",
         retry="look_first" if is_taken else "new_id" if is_state and spends_id else "never",
         field=field,
         reason="" if reason is None else reason.wire_name,

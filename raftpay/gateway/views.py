@@ -179,6 +179,9 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
     def of(cls, change: Change) -> Self:
         record = change.transfer or change.account
         currency = record.currency if record else ""
+        balances = {account: BalanceView.of(after, currency) for account, after in change.balances.items()}
+        # Its accounts may have different currencies.
+        transaction = TransactionView.of(change.transaction) if change.transaction else None
         return cls(
             change.sequence,
             change.cursor,
@@ -186,7 +189,7 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
             timestamp_of(change.time),
             change.by,
             TransferView.of(change.transfer) if change.transfer else None,
-            TransactionView.of(change.transaction) if change.transaction else None,
+            transaction,
             AccountView.of(change.account) if change.account else None,
             change.account_id,
             change.currency,
@@ -194,6 +197,6 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
             None if change.overdraft_limit is None else str(change.overdraft_limit),
             change.metadata,
             change.act,
-            {account: BalanceView.of(balances, currency) for account, balances in change.balances.items()},
+            transaction.balances if transaction else balances,
             change.is_linked,
         )

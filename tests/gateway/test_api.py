@@ -1,11 +1,13 @@
 """The routes under /v1, through a gateway in this process to a cluster of real ones."""
 
+import contextlib
 import itertools
 from urllib.parse import quote, urlencode
 from xml.etree import ElementTree
 
 import pytest
 
+from raftpay.ops import statement
 from tests.gateway.web import Http
 from tests.payments.iso20022.messages import ANN, FIRM, Payment, pain001
 
@@ -169,6 +171,17 @@ def test_a_batch_has_a_result_for_each_item(web, accounts):
     assert all_items(web, "/v1/accounts", id="..")[0]["balance"] == "5"
 
 
+def test_a_paid_link_of_a_changed_chain_is_not_said_to_have_failed(web, accounts):
+    first = {"id": "link1", "debit_account": accounts[0], "credit_account": accounts[1], "amount": "5"}
+    chain = [first | {"flags": ["linked"]}, first | {"id": "link2"}]
+    assert web("POST", "/v1/batches", {"transfers": chain})["refused"] == 0
+
+    chain[0]["reference"] = "changed"
+    paid = web("POST", "/v1/batches", {"transfers": chain})["transfers"][1]["problem"]
+
+    assert (paid["code"], paid["happened"], paid["retry"]) == ("linked_event_failed", "not_this_time", "never")
+
+
 def test_an_account_is_changed_one_thing_at_a_time(web, accounts):
     bank, ann = accounts
     path = f"/v1/accounts/{ann}"
@@ -242,6 +255,28 @@ def test_changes_come_alike_in_pages_and_as_a_stream_that_resumes(web, accounts)
     assert [event["data"]["balances"][accounts[1]]["balance"] for event in streamed] == ["1", "3", "6"]
     assert resumed == streamed[1]
     assert web("GET", "/v1/changes/stream?after=nonsense").verdict[:2] == (422, "field")
+
+
+def test_the_balances_in_the_event_of_a_transaction_have_their_currency(web, accounts):
+    start = web.get("/v1/changes?after=end")["next"]
+    web.make(
+        "/v1/transactions/told", legs=[{"debit_account": accounts[0], "credit_account": accounts[1], "amount": "5"}]
+    )
+
+    event = web.get(f"/v1/changes?after={start}")["items"][-1]
+
+    assert event["kind"] == "transaction.made"
+    assert [(one["currency"], one["decimals"]) for one in event["balances"].values()] == [("EUR", 2)] * 2
+
+
+def test_a_statement_that_does_not_add_up_is_cut_off(web, accounts, monkeypatch, caplog):
+    monkeypatch.setattr(statement.Reading, "difference", lambda _: (1, 0))
+
+    received = b""
+    with contextlib.suppress(ConnectionError):
+        received = web.raw(f"GET /v1/accounts/{accounts[0]}/camt053 HTTP/1.0\r\n\r\n".encode())
+
+    assert (b"</Document>" in received, b"problem+json" in received, caplog.text) == (False, False, "")
 
 
 def test_an_iso_20022_message_is_paid_once_and_answered(web):

@@ -7,7 +7,7 @@ from typing import Annotated, Final, Literal
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from raftpay.errors import ClientError, ConfigError
+from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.api.transfers import Period
 from raftpay.gateway.asked import Asked, found
 from raftpay.gateway.fields import Decimals, Sum, When, first_instant, last_instant
@@ -103,6 +103,6 @@ async def get_camt053(call: Call, query: Between) -> web.StreamResponse:
             await call.write(first)
             async for piece in pieces:
                 await call.write(piece)
-        except (ClientError, ConfigError, ConnectionError):
+        except (ClientError, ConfigError, ConnectionError, QueryError):
             call.abort()
     return call.stream
