@@ -18,7 +18,7 @@ from raftpay.errors import OutcomeUnknown
 from raftpay.ledger import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.layouts import ORDER
-from raftpay.payments.iso20022.message import ID_PREFIX, Message, message_digest
+from raftpay.payments.iso20022.message import ID_PREFIX, TX_PREFIX, Message, message_digest
 from raftpay.payments.iso20022.parsing import MessageError
 from raftpay.payments.register import CURRENCY, FILES, RUNS, moment, note
 
@@ -90,8 +90,9 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
         return outcomes.numbers
     numbers = bytearray(outcomes.numbers)
     for place, outcome in outcomes.refused():
-        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA:
-            # All else is the same. A new export of a pain.001 may have new UETRs.
+        if outcome.result is _R.EXISTS_WITH_DIFFERENT_METADATA and not payments[place].id.startswith(TX_PREFIX):
+            # All else is the same. A new export of a pain.001 may have new UETRs. But a TxId with another EndToEndId
+            # may be another payment: banks use them again.
             numbers[place] = _R.EXISTS
         elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
             numbers[place] = outcome.reason

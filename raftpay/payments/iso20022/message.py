@@ -32,6 +32,7 @@ PAYMENTS_MAX: Final = 99_999_999
 # A MsgId is recorded for so many debtor accounts of a message, in one chain.
 DEBTORS_MAX: Final = 1000
 ID_PREFIX: Final = "iso:"
+TX_PREFIX: Final = "tx:"
 _LATE_MAX: Final = datetime.timedelta(days=366)
 # German banks and their customers write this date for "as soon as possible".
 _AT_ONCE: Final = "1999-01-01"
@@ -270,7 +271,7 @@ def _payment_ids(fields: Fields) -> tuple[str, str, str, str]:
 
 def _id_from_bank(bank: str, transaction_id: str) -> str:
     is_given = bank and transaction_id not in ("", values.NOT_PROVIDED)
-    return "tx:" + digest(f"{bank}\0{transaction_id}") if is_given else ""
+    return TX_PREFIX + digest(f"{bank}\0{transaction_id}") if is_given else ""
 
 
 def _metadata(names: Names) -> dict[str, str]:

@@ -164,6 +164,9 @@ def test_an_interbank_transfer_is_known_by_its_own_id_under_any_message_id(offic
     assert statuses(office.answer("pacs")) == ["ACSC", "ACSC", "ACSC"]
     (other,) = office.post(pacs008(office.payment("E1", uetr=UETRS[10], amount="11"), message_id="M3"))
     assert statuses(other.xml) == ["RJCT", "RJCT DUPL"]
+    # A bank may use a TxId again, for next month's payment of the same amount.
+    (later,) = office.post(pacs008(office.payment("E3", transaction_id="T10"), message_id="M4"))
+    assert statuses(later.xml) == ["RJCT", "RJCT DUPL"]
     assert office.received() == 2000
 
 
