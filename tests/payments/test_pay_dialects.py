@@ -208,6 +208,24 @@ def test_a_mistyped_first_line_is_not_taken_for_a_header():
         payments("a;b;5O;EUR\na;c;5;EUR\n", map={name: place for place, name in enumerate(CELLS[:4], 1)})
 
 
+@pytest.mark.parametrize(
+    ("first", "more"), [("ann,,EUR", {"currency": 3}), ("ann,#REF!,EUR", {}), (f"{IBAN},open,EUR", {})]
+)
+def test_a_first_line_without_an_amount_is_not_taken_for_a_header(first, more):
+    layout = {"map": {"credit_account": 1, "amount": 2, **more}, "set": {"debit_account": "firm", "currency": "EUR"}}
+
+    with pytest.raises(ConfigError, match="amount"):
+        payments(f"{first}\nbob,5.00,EUR\n", **layout)
+    assert len(payments("Who,Net,Unit\nbob,5.00,EUR\n", **layout)) == 1
+
+
+def test_whole_numbers_as_pandas_writes_them_are_read_beside_any_amount():
+    lines = "a,b,12.34,EUR,5.0,,\na,b,12.5,EUR,5.0,,\na,b,12.34,EUR,,true,60.0\n"
+    data = f"debit_account,credit_account,amount,currency,code,pending,timeout_s\n{lines}".encode()
+
+    assert [(each.code, each.timeout_s) for each in events(read(data))] == [(5, 0), (5, 0), (0, 60)]
+
+
 def test_a_workbook_has_the_digits_that_it_shows_and_the_rows_that_it_numbers():
     rows = [[], ["", *CELLS], [], ["", "a", 17, 0.1 + 0.2, "EUR", 2026], ["", "a", "b", 1.234, "KWD"]]
 

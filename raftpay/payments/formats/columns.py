@@ -24,6 +24,7 @@ MINOR: Final = "amount_minor"
 _UNIT_IN_NAME: Final = re.compile(
     r"(.+?)[ _]*(?:[(\[\uff08] *(?:in )?([^)\]\uff09]+?) *[)\]\uff09]|[ _](?:in )?(\S{1,3}))"
 )
+_LIKE_ACCOUNT: Final = re.compile("[0-9]{6}|@")
 _OPTIONAL: Final = re.compile(r"\((?:optional|required)\)", re.IGNORECASE)
 
 
@@ -103,11 +104,12 @@ def _implied_header(cells: Sequence[str], options: PayOptions) -> list[str]:
     numbers = [f"column {number}" for number in range(1, len(cells) + 1)]
     given = {name: str(place).removeprefix("-") for name, place in options.layout.map.items()}
     if given and all(place.isdecimal() for place in given.values()):
-        place = given.get("amount") or given.get(MINOR) or given.get("currency") or "0"
-        cell = cells[int(place) - 1] if 0 < int(place[:9]) <= len(cells) else ""
-        # A mistyped amount must not turn its line into a header.
-        is_amount = any(map(str.isdigit, cell))
-        return numbers if is_amount or written.currencies_of(cell) else []
+        found = {name: cells[int(place) - 1] for name, place in given.items() if 0 < int(place[:9]) <= len(cells)}
+        cell = found.get("amount") or found.get(MINOR) or found.get("currency", "")
+        # An amount that is mistyped, missing or a spreadsheet's #REF! must not turn its line into a header.
+        is_amount = any(map(str.isdigit, cell)) or cell.startswith("#") or written.currencies_of(cell)
+        is_account = _LIKE_ACCOUNT.search(found.get("credit_account", "").replace(" ", ""))
+        return numbers if is_amount or is_account or written.currencies_of(found.get("currency", "")) else []
     if len(cells) > 2 and "@" in cells[0] and written.split(cells[1]) and written.currencies_of(cells[2]):
         return [*headers.PAYPAL, "Social feed privacy", "Holler URL", "Logo URL"]
     return []

@@ -127,7 +127,8 @@ class Table(Source):
     @staticmethod
     def _is_documented(fields: dict[str, str]) -> bool:
         is_spaced = " " in fields.get("debit_account", " ") or " " in fields.get("credit_account", " ")
-        return money.EXPONENTS.get(fields.get("currency", "")) == 2 and not is_spaced
+        is_float = "." in fields.get("code", "") or "." in fields.get("timeout_s", "")
+        return money.EXPONENTS.get(fields.get("currency", "")) == 2 and not (is_spaced or is_float)
 
     def _fitted(self, cells: list[str], problem: str, nameless: list[int]) -> list[str]:
         """The row with as many cells as the header. Empty ones at its end may be left off, or added."""
