@@ -72,7 +72,10 @@ class Browser(webdriver.Firefox):
             options.set_preference(name, value)
         # The same fonts on every machine, in a place that the browser's sandbox may read.
         fonts = shutil.copytree(PROGRAMS / "fonts", home / ".fonts") / "fonts.conf"
-        fonts.write_text(f"<fontconfig><dir>{fonts.parent}</dir><cachedir>{fonts.parent}</cachedir></fontconfig>")
+        fonts.write_text(
+            f"<fontconfig><dir>{fonts.parent}</dir><cachedir>{fonts.parent}</cachedir>"
+            '<match target="font"><edit name="rgba"><const>none</const></edit></match></fontconfig>'
+        )
         environment = {
             "PATH": os.environ["PATH"],
             "HOME": str(home),
@@ -134,7 +137,7 @@ def raftpay_up(directory: Path) -> Iterator[tuple[Http, subprocess.Popen]]:
 
 
 def take_picture(file: Path) -> None:
-    """A minute under load, in which the leader is killed. Wants a machine that is otherwise idle."""
+    """A minute under load, in which one leader hangs and the next is killed. Wants a machine that is otherwise idle."""
     with (
         tempfile.TemporaryDirectory() as name,
         raftpay_up(Path(name) / "data") as (web, _),
@@ -144,9 +147,14 @@ def take_picture(file: Path) -> None:
         page.get(web.url)
         page.leader()
         page.one("#load").click()
-        time.sleep(45)
-        page.one("#kill-leader").click()
         time.sleep(22)
+        page.order(paused := page.leader(), "pause")
+        time.sleep(8)
+        page.order(paused, "resume")
+        time.sleep(16)
+        page.one("#kill-leader").click()
+        time.sleep(17)
+        page.execute_script("document.documentElement.style.overflow = 'hidden'")
         bottom = page.execute_script("return document.querySelector('#nodes').getBoundingClientRect().bottom")
         page.resize(1240, round(bottom) + 13)
         page.save_screenshot(file)

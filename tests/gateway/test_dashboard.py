@@ -161,6 +161,12 @@ def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(up, pag
     page.wait(lambda: web.pay("again", debit, credit, 1).status in (200, 201))
     page.wait(lambda: page.number("#doubled") == 1)
 
+    for node in ("n1", "n2", "n3"):
+        page.order(node, "kill")
+    page.wait_for_text("#sentence", "The cluster does not answer")
+    page.order("n1", "start")
+    page.wait_for_text("#sentence", "Payments have stopped")
+
     process.send_signal(signal.SIGTERM)
     assert process.wait(90) == 0
     page.wait_for_text("#sentence", "The gateway does not answer")

@@ -52,6 +52,9 @@ function line(axes, kind, points) {
   return shape("path", { class: `line ${kind}`, d: steps.join("") });
 }
 
+// A sample is longer only if its node stood still. Drawn whole, it would show two leaders at once.
+const withoutStall = (sample) => (sample.span_s > 2 ? { ...sample, time_s: sample.time_s - sample.span_s + 1, span_s: 1 } : sample);
+
 // Consecutive samples of one leader.
 function reigns(samples) {
   const found = [];
@@ -120,7 +123,7 @@ export function drawCharts({ activity, names, testing, seconds, isKnown }) {
   const allBeats = testing?.load?.beats ?? [];
   const to_s = Math.max(activity.time_s, allBeats.at(-1)?.[0] ?? 0, allDeeds.at(-1)?.time_s ?? 0);
   const from_s = to_s - seconds;
-  const samples = activity.items.filter((sample) => sample.time_s > from_s);
+  const samples = activity.items.map(withoutStall).filter((sample) => sample.time_s > from_s).sort((a, b) => a.time_s - b.time_s);
   const shown = {
     period: { from_s, to_s },
     samples,

@@ -83,7 +83,7 @@ function draw() {
   drawCharts({ activity, names: cluster.nodes.map((node) => node.name), testing: state.testing, seconds: windowSeconds(), isKnown });
   if (cluster.id !== null) write(byId("cluster-id"), cluster.id);
   for (const name of ["accounts", "transfers", "holds"]) write(byId(name), count(cluster[name]));
-  const noBackup = cluster.id === null ? "–" : "none";
+  const noBackup = cluster.id === null ? "–" : "no backup";
   write(byId("backup"), cluster.backup_age_s === null ? noBackup : span(cluster.backup_age_s));
 }
 

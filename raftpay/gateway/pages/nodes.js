@@ -30,8 +30,10 @@ function placeOf(index, all) {
   // An odd number of nodes reaches further up than down.
   const low = all % 2 ? Math.cos(Math.PI / all) : 1;
   const height = 128 / (1 + low);
-  return { x: MIDDLE + (all > 3 ? 130 : 115) * Math.sin(angle), y: 52 + height * (1 - Math.cos(angle)) };
+  return { x: MIDDLE + (all > 3 ? 102 : 112) * Math.sin(angle), y: 52 + height * (1 - Math.cos(angle)) };
 }
+
+const causeInShort = (cause = "") => (cause.length > 11 || cause === "unknown" ? "see findings" : cause.replace("_", " "));
 
 function drawRing(nodes) {
   const places = nodes.map((_, index) => placeOf(index, nodes.length));
@@ -53,7 +55,7 @@ function drawRing(nodes) {
       shape("path", { class: "crown", d: CROWN, transform: `translate(0 ${-RADIUS - 4})` }),
       shape("text", { class: "name", y: 6 }, node.name.length > 5 ? `…${node.name.slice(-4)}` : node.name),
       shape("text", { class: "role", y: node.cause ? -3 : 5, ...label }, node.role.split(",")[0]),
-      shape("text", { class: "cause", y: 13, ...label }, node.cause?.replaceAll("_", " ") ?? ""),
+      shape("text", { class: "cause", y: 13, ...label }, causeInShort(node.cause)),
     );
   });
   const terms = nodes.map((node) => node.term).filter(Boolean);
