@@ -37,7 +37,9 @@ class JetStreamSender:
         try:
             async with asyncio.timeout(ANSWER_S_MAX):
                 stream = (self._client or await self._connect()).jetstream()
-                await stream.publish(subject, msgspec.json.encode(event), headers={"Nats-Msg-Id": event.cursor})
+                # With the subject, because two endpoints may feed one stream.
+                headers = {"Nats-Msg-Id": f"{self._endpoint.subject}:{event.cursor}"}
+                await stream.publish(subject, msgspec.json.encode(event), headers=headers)
         except (nats.errors.Error, OSError) as error:
             await self.aclose()
             if isinstance(error, nats.js.errors.NoStreamResponseError):

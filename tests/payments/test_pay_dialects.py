@@ -203,6 +203,11 @@ def test_subtotals_and_totals_by_currency_are_checked():
         payments(HEADER + lines + "Total USD,,7.00,,\n")
 
 
+def test_a_last_payment_typed_with_spaces_is_not_taken_for_a_note():
+    with pytest.raises(ConfigError):
+        payments("debit_account,credit_account,amount,currency\nfirm,bob,5.00,EUR\nfirm ann 100 eur\n")
+
+
 def test_a_mistyped_first_line_is_not_taken_for_a_header():
     with pytest.raises(ConfigError, match="'5O' is not an amount"):
         payments("a;b;5O;EUR\na;c;5;EUR\n", map={name: place for place, name in enumerate(CELLS[:4], 1)})

@@ -17,7 +17,10 @@ _TOTAL: Final = re.compile(
     r"|insgesamt|итого)(?:[ :(].*)?|[合总小共] *计.*|[合總]計.*",
     re.IGNORECASE,
 ).fullmatch
-_LIKE_DATA: Final = re.compile(r"[;|\t]|[0-9][.,][0-9]{2}(?![0-9.])|[A-Z]{3}\b.*[0-9]|[0-9] *[A-Z]{3}\b")
+_LIKE_DATA: Final = re.compile(
+    r"[;|\t]|[0-9][.,][0-9]{2}(?![0-9.])|[A-Z]{3}\b.*[0-9]|[0-9] *[A-Z]{3}\b"
+    rf"|[0-9] *(?i:{'|'.join(money.EXPONENTS)})\b"
+)
 # What follows the comma of an amount that was typed without quotes.
 REST_OF_AMOUNT: Final = re.compile(r"[0-9]{1,2}|[0-9]{3}(\.[0-9]+)?").fullmatch
 
