@@ -163,7 +163,9 @@ class History:
             return {}
         # Recalled ids do not count as known: the next command may forget them during this read.
         known = (transfers.rows, books.failed_ids)
-        unknown = [id_ for id_ in dict.fromkeys(suspects) if not any(id_ in table for table in known)]
+        unknown = [
+            id_ for id_ in dict.fromkeys(suspects) if id_ in self._recalled or not any(id_ in table for table in known)
+        ]
         first = transfers.blocks[0]
         sealed = (yield from self._sealed.find(unknown)) if unknown else {}
         return {

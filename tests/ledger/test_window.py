@@ -535,3 +535,21 @@ def test_failed_ids_are_found_in_memory_sealed_and_while_recalled() -> None:
     for ledger in (pair.dropping, pair.keeping):
         found = at_once(ledger.queries.failed_among(["old", "recalled", "new", "x0", "x99", "never"]))
         assert found == {"old", "recalled", "new"}
+
+
+def test_the_reason_of_a_refusal_is_found_while_a_retry_recalls_its_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    pair, refused = Pair(), Transfer("refused", "a", "nobody", 1)
+    pair.send(refused)
+    pair.fill("later")
+    may_contain = pair.sealed.may_contain
+
+    def waiting_for_the_disk(*args: Any, **kwargs: Any) -> Any:
+        yield
+        return (yield from may_contain(*args, **kwargs))
+
+    monkeypatch.setattr(pair.sealed, "may_contain", waiting_for_the_disk)
+    lookup = pair.dropping.queries.lookup_refusals(["refused"])
+    next(lookup)
+
+    assert pair.send(refused) == [result("id_already_failed")]
+    assert at_once(lookup) == [result("credit_account_not_found")]
