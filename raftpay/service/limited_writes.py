@@ -65,10 +65,13 @@ class LimitedWrites:
     def create_transactions(self, call: Call, request: CheckedRequest) -> None:
         call = Receipting(call, request, self._ledger, self._reads)
         prefix = current(call.caller, self._ledger.access).accounts
-        if prefix and self._group_commit.version >= CALLERS_VERSION:
+        if not prefix:
+            self._group_commit.submit(call, request)
+        elif (version := self._group_commit.version) >= CALLERS_VERSION:
             self._take_limited(call, request, prefix)
         else:
-            self._group_commit.submit(call, request)
+            # Not left to group commit: if the version rose while it waits there, it would be logged unchecked.
+            call.refuse(UNSUPPORTED, TOO_EARLY.format(request.feature, CALLERS_VERSION, version))
 
     def create_transfers(self, call: Call, request: CheckedRequest) -> None:
         access = self._ledger.access

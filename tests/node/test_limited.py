@@ -31,6 +31,7 @@ from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.operations import Role
 from raftpay.ops import certificates
 from raftpay.service.callers import hash_of
+from raftpay.service.group_commit import GroupCommit
 from raftpay.service.requests import build_command, check_act
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_access import level, running
@@ -182,6 +183,13 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
                         await client.create_transfer(event)
                 with pytest.raises(Rejected, match=NOT_THEIRS):
                     await new.create_transaction(Transaction("whole", [settle("reserve")]))
+
+                # The last member reports version 4 while the request waits for its place in the log.
+                submit = GroupCommit.submit
+                monkeypatch.setattr(GroupCommit, "version", 3)
+                monkeypatch.setattr(GroupCommit, "submit", lambda *args: (monkeypatch.undo(), submit(*args)))
+                with pytest.raises(Rejected, match="until every member of the cluster has command version 4"):
+                    await new.create_transaction(Transaction("unchecked", [settle("reserve")]))
 
     run_scenario(scenario)
 
