@@ -137,6 +137,8 @@ class TransactionCreator:
         known = details(note)
         if event.reverses != known.reverses or len(event.legs) != (0 if known.reverses else note.row - note.link):
             return _R.EXISTS_WITH_DIFFERENT_LEGS
+        if known.reverses and not self._legs_of(known.reverses):
+            return _R.EXISTS_WITH_DIFFERENT_LEGS  # The caller may not know of it.
         shared = pairs_of(note.metadata)
         has_other_metadata = bool(event.metadata) and event.metadata != shared
         legs = zip(event.legs, completed(event.id, event.legs, shared), strict=True)

@@ -4,8 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.ledger import (
+    Access,
     Account,
     AccountFlag,
+    Act,
     Command,
     Condition,
     CreateAccounts,
@@ -197,3 +199,14 @@ def test_a_segment_with_much_metadata_ends_early() -> None:
         real.apply(Command(real.time + 1, [CreateTransfers([Transfer(f"t{n}", "bank", "shop", 1, metadata=heavy)])]))
 
     assert [(segment.first, segment.last) for segment in real.ledger.segments()] == [(0, 4), (4, 8)]
+
+
+def test_a_limited_caller_cannot_confirm_a_reversal_between_other_accounts() -> None:
+    books = Books()
+    books.send(Act("admin", "add_access", Access("other", "payer", b"hash", "other:")))
+    refund = Transaction("refund", metadata={"why": "fraud"}, reverses="x")
+    assert [books.transact(event)[0] for event in (EXCHANGE, refund, refund)] == ["created", "created", "exists"]
+
+    guesses = [refund, replace(refund, metadata={"why": "late"}), replace(refund, reverses="y")]
+
+    assert books.send(CreateTransactions(guesses, "other")) == ["exists_with_different_legs"] * 3

@@ -116,6 +116,9 @@ def _attempt(twin: "Twin", t: Transaction, time: int) -> Receipt:
 def _compared(twin: "Twin", t: Transaction, made: Made) -> str:
     if t.reverses != made.sent.reverses or len(t.legs) != len(made.sent.legs):
         return "exists_with_different_legs"
+    undone = twin.books.transactions[t.reverses].receipt.legs if t.reverses else ()
+    if undone and not any(twin.sees(twin.books.transfers[leg.id]) for leg in undone):
+        return "exists_with_different_legs"
     names = set()
     for i, sent in enumerate(t.legs):
         leg = _as_entered(structs.replace(t, metadata=sent.metadata and made.sent.metadata), t.legs, i)
