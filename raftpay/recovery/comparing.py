@@ -14,6 +14,7 @@ from typing import Final, Protocol, TypeVar
 
 from msgspec.structs import replace
 
+from raftpay.errors import Rejected
 from raftpay.ledger import (
     ACTS,
     QUERY_LIMIT_MAX,
@@ -71,6 +72,8 @@ class Books(Protocol):
     def lookup_accounts(self, ids: Sequence[str], /) -> list[AccountRecord | None]: ...
 
     def lookup_transfers(self, ids: Sequence[str], /) -> list[TransferRecord | None]: ...
+
+    def lookup_transactions(self, ids: Sequence[str], /) -> list[TransactionRecord | None]: ...
 
     def query_transfers(self, query: TransferQuery, /) -> Page[TransferRecord]: ...
 
@@ -233,6 +236,7 @@ class _Comparison:
         # `raftpay pay --retry-refused` pays a line under this id once the first one was refused.
         retried = self._find(next_id(record.id) for record in missing)
         targets = self._find(record.target_id for record in missing if record.target_id)
+        taken = self._transactions_among([record.id for record in missing])
         self._replaced |= self._replaced_runs(records)
         for then in records:
             follows_link, self._is_linked = self._is_linked, bool(then.flags & _LINKED) and then.debit_account != FILES
@@ -245,6 +249,8 @@ class _Comparison:
             elif then.id in self._replaced:
                 why = f"It was the run {run_name(then)} of `raftpay pay`, and another has its number now"
                 yield Finding(Fate.OTHERWISE, then, now, why)
+            elif then.id in taken:
+                yield Finding(Fate.OTHERWISE, then, why="A transaction has its id now")
             elif now is None:
                 judged = self._judge(then, targets.get(then.target_id))
                 is_in_chain = (follows_link or self._is_linked) and not then.transaction_id
@@ -259,6 +265,15 @@ class _Comparison:
         begun = [one for one in (*records, *self._old.lookup_transfers(asked)) if one is not None and is_run(one)]
         found = self._find(one.id for one in begun)
         return {then.id for then in begun if then.id in found and not is_same_run(then, found[then.id])}
+
+    def _transactions_among(self, ids: Sequence[str]) -> set[str]:
+        try:
+            return {found.id for found in (self._new.lookup_transactions(ids) if ids else []) if found is not None}
+        except Rejected as error:
+            # Nodes of an older release have none.
+            if error.code != "unsupported":
+                raise
+            return set()
 
     def _find(self, ids: Iterable[str]) -> dict[str, TransferRecord]:
         asked = list(dict.fromkeys(ids))
