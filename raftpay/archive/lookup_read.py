@@ -17,7 +17,7 @@ from raftpay.archive.lookup import HEAD_STRIDE, UUID_BYTES, Field, read_header
 from raftpay.archive.pages import PagedFile
 from raftpay.archive.reading import Reading
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
-from raftpay.ledger.row import Column
+from raftpay.ledger.row import COLUMNS, Column
 from raftpay.ledger.transfers import EXPIRY, NO_LINK, NOTE
 from raftpay.storage.disk import DiskFile
 
@@ -25,6 +25,12 @@ from raftpay.storage.disk import DiskFile
 _GAP_ROWS: Final = 256
 # Up to this many rows, plain Python is faster than calling numpy.
 _FEW: Final = 16
+# The sections that are in the order of the rows.
+_BY_ROW: Final = {
+    "rows",
+    "caller_numbers",
+    *(name for one in COLUMNS if one.name in TRANSFERS.texts for name in (one.plural, f"{one.name}_ends")),
+}
 _NO_UUID: Final = "0" * 2 * UUID_BYTES
 _TWO_ENDS: Final = struct.Struct("<II")
 _REFUSAL: Final = struct.Struct("<HH")
@@ -44,6 +50,13 @@ class Lookup:
 
     def __len__(self) -> int:
         return self.header.manifest.rows.count
+
+    def read_ahead(self, places: Sequence[int]) -> None:
+        """Prepares reading all columns of these rows. Texts are guessed to be of equal length."""
+        sections = (found for name, found in self.header.sections.items() if found.size and name in _BY_ROW)
+        self._pages.read_ahead(
+            self._start + section.start + section.size * place // len(self) for section in sections for place in places
+        )
 
     # ---- numbers
 

@@ -6,7 +6,7 @@ reading. Offsets do not count the crcs. This module does not know what the bytes
 """
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import numpy as np
@@ -115,6 +115,9 @@ class PagedFile:
             return self._reading.page(self._owner, first, self.pages)[start : start + size]
         count = -(-(start + size) // CONTENT_BYTES)
         return self.pages(first, count)[start : start + size]
+
+    def read_ahead(self, offsets: Iterable[int]) -> None:
+        self._reading.read_ahead(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
 
     def pages(self, first: int, count: int = 1) -> bytes:
         """Their content, past the cache."""

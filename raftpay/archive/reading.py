@@ -8,7 +8,7 @@ last read. One piece runs at a time: its lock guards the cache and the open file
 import threading
 from array import array
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
 from raftpay import native
@@ -88,6 +88,11 @@ class Reading:
                 return data
         self.before_waiting()
         return b"".join([file.pread(size, offset) for offset in offsets])
+
+    def read_ahead(self, file: DiskFile, offsets: Iterable[int]) -> None:
+        """Have the disk read these pages all at once, not one by one as they are needed."""
+        if self._may_wait and native.IS_COMPILED and isinstance(file, RealFile):
+            native.sealing.gather(file.fileno(), array("q", offsets), 1, self._may_wait)
 
     def page(self, owner: object, place: Place, read: Callable[[Place], Answer]) -> Answer:
         """A page from the cache, or else from `read`. owner: stands for the file while it is open."""
