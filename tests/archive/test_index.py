@@ -279,6 +279,24 @@ def test_a_start_rebuilds_only_the_runs_that_are_lost(reads):
     check_ids(pair)
 
 
+def test_a_start_with_one_run_lost_and_a_later_one_damaged_goes_on(monkeypatch):
+    with monkeypatch.context() as unmerged:
+        unmerged.setattr(EagerArchive.index_type, "unmerged", 99)
+        pair = SideBySide(Random(3))
+        pair.seal(2, 100)
+    first, second = pair.archive.index.runs
+    pair.disk.remove(first.name)
+    pair.disk.flip_bit(second.name, 4096 * second.layout.levels[0][0])
+
+    pair.archive = EagerArchive.open(pair.disk, "pay-1", PLAIN)
+
+    check_ids(pair)
+    pair.seal(1, 100)
+    while pair.archive.index.has_work:
+        run(pair.archive.index.work())
+    assert [len(one.segments) for one in pair.archive.index.runs] == [2, 1]
+
+
 def test_power_may_fail_at_every_operation_of_a_merge():
     for moment in range(1000):
         pair = SideBySide(Random(3))
