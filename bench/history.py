@@ -36,8 +36,8 @@ SEARCHED_SMALL, SEARCHED_LARGE = 100_000, 10 * MILLION
 SEARCH_TURNS, SEARCHES = 20, 20
 RESTARTS = 3
 STATE_BATCHES = 60
-# Background threads that used less between two looks have nothing to do.
-QUIET_S = 0.003
+# Background threads that used less between two looks only scrub, and probe the disk.
+QUIET_S = 0.02
 # Beside what the node took at its peak.
 LIMIT_ROOM_BYTES = 64 << 20
 # A busy machine must not cause elections.
