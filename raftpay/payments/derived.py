@@ -16,7 +16,7 @@ from raftpay.ledger import Transfer, TransferRecord
 
 _ID_BYTES: Final = 16
 _PERSON: Final = b"raftpay pay id 1"
-_SLOTS_AT_FIRST: Final = 4096
+_SLOTS_AT_FIRST: Final = 256
 # RFC 9562: the digit that holds a UUID's variant, by the digit of the hash in its place.
 _VARIANT: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 
@@ -44,14 +44,15 @@ class DerivedIds:
 
     def __init__(self, name: str) -> None:
         self._of_name = blake2b(_encode(name), digest_size=_ID_BYTES, person=_PERSON)
-        self._seen = _Repetitions()
+        # By the first digit of the hash. A single table would need half as much again while it grows.
+        self._seen = {digit: _Repetitions() for digit in _VARIANT}
 
     def id_of(self, payment: Transfer) -> str:
         """The id of the next line that has none."""
         of_line = self._of_name.copy()
         of_line.update(content_of(payment))
         digits = of_line.hexdigest()
-        if repetition := self._seen.count(int(digits[:16], 16)):
+        if repetition := self._seen[digits[0]].count(int(digits[:16], 16)):
             of_line.update(_encode(repetition))
             digits = of_line.hexdigest()
         return f"{digits[:8]}-{digits[8:12]}-8{digits[13:16]}-{_VARIANT[digits[16]]}{digits[17:20]}-{digits[20:]}"
