@@ -8,6 +8,7 @@ from pathlib import Path
 
 from click.testing import Result
 
+from raftpay import TransferQuery
 from raftpay.drills.bench.books import PREFIX
 from raftpay_cli.exits import ExitCode
 from tests.cli.test_root import raftpay
@@ -83,7 +84,7 @@ def test_access_is_given_used_taken_back_and_on_record(tmp_path: Path) -> None:
 
 def test_a_bench_needs_access_to_its_own_accounts_only_once_they_are_open(tmp_path: Path) -> None:
     async def scenario() -> None:
-        async with running(tmp_path) as (cluster, _, tls):
+        async with running(tmp_path) as (cluster, admin, tls):
             codes, said, config = [], "", ["--config", str(cluster.config.path)]
             for name, limit in (("limited", ["--accounts", PREFIX]), ("payer", []), ("limited", [])):
                 token = tls / f"{name}.token"
@@ -106,6 +107,9 @@ def test_a_bench_needs_access_to_its_own_accounts_only_once_they_are_open(tmp_pa
 
             assert codes == [ExitCode.REFUSED, ExitCode.OK, ExitCode.OK], said
             assert "the first bench needs the role payer for all accounts" in said
-            assert all(run["done"] > 0 and not run["errors"] for run in json.loads(done.stdout)["runs"])
+            assert [run["errors"] for run in json.loads(done.stdout)["runs"] if run["errors"]] == []
+            # Not `done`, which is 0 if the nodes pause for the 0.2 s that count.
+            (last,) = (await admin.query_transfers(TransferQuery(newest_first=True, limit=1))).items
+            assert last.by == "limited"
 
     run_scenario(scenario)
