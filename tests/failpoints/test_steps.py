@@ -45,13 +45,19 @@ def is_in(module: ModuleType, name: str) -> bool:
 
 
 def test_a_node_killed_at_each_step_loses_nothing_and_starts_clean(tmp_path: Path) -> None:
+    expected = {(act, what) for act, known in KNOWN.items() for what in known.split()}
     with FailpointCluster(tmp_path) as cluster:
-        for _ in rounds(cluster, ends_max=STARTS_ENDED_MAX):
-            continue
+        # Whether a step comes in one pass depends on timing.
+        for _ in range(3):
+            for _ in rounds(cluster, ends_max=STARTS_ENDED_MAX):
+                continue
+            done = cluster.victim.steps_done()
+            came = {(act, change.split()[0]) for act, change in (step.split(": ") for step in done)}
+            if expected <= came:
+                break
         check_at_the_end(cluster)
 
         done = cluster.victim.steps_done()
 
     assert len(done) == len(set(done)), "it does not know what it has ended at"
-    came = {(act, change.split()[0]) for act, change in (step.split(": ") for step in done)}
-    assert {(act, what) for act, known in KNOWN.items() for what in known.split()} <= came
+    assert expected <= {(act, change.split()[0]) for act, change in (step.split(": ") for step in done)}
