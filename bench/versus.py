@@ -1,0 +1,107 @@
+"""`python -m bench.versus PATH [WORK ...]`: the rows of `make bench` against those of another release, in turns.
+
+PATH has that release's source, compiled. Each side runs its own bench, client and three nodes. Exits with 1 if a row
+loses more than 5 %.
+"""
+
+import argparse
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+HERE: Final = Path(__file__).resolve().parents[1]
+RATIO_MIN: Final = 0.95
+# Uses only what bench/ has had since ca7468e. A turn ends when the nodes have done what it left, such as sealing.
+_SIDE: Final = """
+import contextlib, io, json, pathlib, sys, time
+from bench.__main__ import BESIDE, WORKS, loaded_cluster, measure_work
+from raftpay import native
+
+def used_s():
+    return sum(cluster.wait_answer(name).usage.processor_s for name in cluster.names)
+
+with loaded_cluster(pathlib.Path(sys.argv[1], "cluster")) as cluster:
+    print(json.dumps([native.IS_COMPILED, [*WORKS, *BESIDE]]), flush=True)
+    for name in sys.stdin:
+        with contextlib.redirect_stdout(io.StringIO()):
+            figures = measure_work(name.strip(), {"": cluster}, float(sys.argv[2]))
+        before_s = -1.0
+        while (now_s := used_s()) - before_s > 0.02:
+            before_s = now_s
+            time.sleep(0.1)
+        print(json.dumps({row: found["transfers_per_s"] for row, found in figures.items()}), flush=True)
+"""
+
+
+class Side:
+    """works: those that its bench knows. rates: of each row, in each turn."""
+
+    def __init__(self, source: Path, process: "subprocess.Popen[str]") -> None:
+        assert process.stdin is not None
+        assert process.stdout is not None
+        self._requests, self._replies = process.stdin, process.stdout
+        is_compiled, self.works = json.loads(self._reply())
+        if not is_compiled:
+            raise SystemExit(f"{source} lacks its compiled modules: run hatch_build.py there")
+        self.rates: dict[str, list[float]] = {}
+
+    def _reply(self) -> str:
+        return self._replies.readline() or sys.exit("a bench has failed: see its error above")
+
+    def turn(self, work: str) -> None:
+        print(work, file=self._requests, flush=True)
+        for row, rate in json.loads(self._reply()).items():
+            self.rates.setdefault(row, []).append(rate)
+
+
+@contextmanager
+def side_of(source: Path, seconds: float) -> Iterator[Side]:
+    environment = {**os.environ, "PYTHONPATH": f"{source}{os.pathsep}{source / 'cli'}", "PYTHONSAFEPATH": "1"}
+    with tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=Path.cwd()) as folder:
+        command, pipe = [sys.executable, "-c", _SIDE, folder, str(seconds)], subprocess.PIPE
+        with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, text=True) as process:
+            yield Side(source, process)
+
+
+def compare(ours: Side, theirs: Side, work: str, rounds: int) -> bool:
+    """Prints the rows of this work. Returns whether they are fast enough."""
+    ours.rates, theirs.rates, is_kept = {}, {}, True
+    for number in range(rounds):
+        for side in (ours, theirs)[:: -1 if number % 2 else 1]:
+            side.turn(work)
+    for row, rates in ours.rates.items():
+        new, old = statistics.mean(rates), statistics.mean(theirs.rates[row])
+        turns = [one / other for one, other in zip(rates, theirs.rates[row], strict=True)]
+        spread, verdict = f"{min(turns):.2f}-{max(turns):.2f}", "" if new >= RATIO_MIN * old else "  short"
+        print(f"{row:<32}{new:>12,.0f}{old:>12,.0f}{new / old:>8.2f}{spread:>14}{verdict}", flush=True)
+        is_kept &= not verdict
+    return is_kept
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.versus", description=__doc__)
+    parser.add_argument("path", type=Path, help="the source of the other release")
+    parser.add_argument("work", nargs="*", help="which rows (all that both have)")
+    parser.add_argument("--seconds", type=float, default=2.0, help="of each turn (2)")
+    parser.add_argument("--rounds", type=int, default=6, help="turns of each row (6)")
+    given = parser.parse_args()
+    if not (given.path / "bench").is_dir():
+        parser.error(f"{given.path}: expected the folder of another release's source, with bench/ in it")
+    with side_of(HERE, given.seconds) as ours, side_of(given.path.resolve(), given.seconds) as theirs:
+        shared = [work for work in ours.works if work in theirs.works]
+        if unknown := sorted(set(given.work) - set(shared)):
+            parser.error(f"unknown work {', '.join(unknown)}: expected some of {', '.join(shared)}")
+        print(f"{'transfers/s':<32}{'this':>12}{'other':>12}{'ratio':>8}{'of the turns':>14}")
+        verdicts = [compare(ours, theirs, work, given.rounds) for work in given.work or shared]
+    return int(not all(verdicts))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
