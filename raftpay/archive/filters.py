@@ -1,4 +1,4 @@
-"""The Bloom filter of a run: rules out all but 1 in 700 of the ids that are not in it, with 2 bytes for each id.
+"""The Bloom filter of a run: rules out nearly all of the ids that are not in it.
 
 A key sets eight bits in one block of 64 bytes. The last word of a block is the checksum of the others and of its place,
 so a block can be read and verified alone. It is never 0, which marks a block in memory as not read yet. Blocks ascend
@@ -20,9 +20,13 @@ from raftpay.archive.pages import CONTENT_BYTES, PAGE_BYTES
 
 BLOCK_BYTES: Final = 64
 BLOCKS_PER_PAGE: Final = CONTENT_BYTES // BLOCK_BYTES
+# An id that passes costs as much as a thousand that do not. Most runs are small, so they get more bits for each id, and
+# let 1 in 10,000 pass. Most ids are in a few large runs, which let 1 in 700 pass.
+_SMALL_IDS_MAX: Final = 1 << 22
+_IDS_PER_BLOCK_OF_SMALL: Final = 20
+_IDS_PER_BLOCK: Final = 32
 # Other keys are asked for seldom, so 1 in 25 may pass.
-IDS_PER_BLOCK: Final = 32
-OTHER_KEYS_PER_BLOCK: Final = 64
+_OTHER_KEYS_PER_BLOCK: Final = 64
 WORDS: Final = 15
 _BITS_PER_KEY: Final = 8
 _ODD: Final = 0x9E3779B97F4A7C15
@@ -42,6 +46,11 @@ class Shape(NamedTuple):
     def block_of(self, fingerprint: int) -> int:
         share = fingerprint >> 31 & 0xFFFFFFFF
         return self.id_blocks + (share * self.other_blocks >> 32) if fingerprint >> 63 else share * self.id_blocks >> 32
+
+
+def blocks_for(id_keys: int, other_keys: int) -> tuple[int, int]:
+    per_block = _IDS_PER_BLOCK_OF_SMALL if id_keys <= _SMALL_IDS_MAX else _IDS_PER_BLOCK
+    return id_keys // per_block + 1, other_keys // _OTHER_KEYS_PER_BLOCK + 1
 
 
 def _bits_of(fingerprint: int) -> int:

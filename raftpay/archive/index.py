@@ -113,6 +113,8 @@ class Index:
             if run.head.end <= among.start or run.head.base >= among.stop:
                 return []
             passed = run.sift(prints, places_within(keys, places, run.head.bounds) if kind == Kind.ID else places)
+            if len(passed) > 1:
+                run.read_ahead(prints[place] for place in passed)
             return [(place, ordinal) for place in passed for ordinal in run.ordinals(prints[place], among)]
 
         found: list[tuple[int, int]] = []

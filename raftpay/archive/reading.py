@@ -29,7 +29,7 @@ class _WouldWaitError(Exception):
 class Reading:
     """cache_bytes: for pages and filters together. filter_bytes_max: the part of the filters.
 
-    lock: hold it, off the event loop, to close a file that work may use.
+    lock: hold it, off the event loop, to close a file that work may use. may_wait: the running work is a job.
     """
 
     def __init__(self, cache_bytes: int = CACHE_BYTES) -> None:
@@ -37,18 +37,18 @@ class Reading:
         self.filter_bytes_max = max(0, cache_bytes - self._pages_max * PAGE_BYTES)
         self._pages: OrderedDict[tuple[object, object], Any] = OrderedDict()  # Any: what its owner has read
         self.lock = threading.Lock()
-        self._may_wait = True
+        self.may_wait = True
 
     def do(self, work: Callable[[], Answer]) -> Slices[Answer]:
         """What the work returns or raises."""
         if self.lock.acquire(blocking=False):
-            self._may_wait = False
+            self.may_wait = False
             try:
                 return work()
             except _WouldWaitError:
                 pass
             finally:
-                self._may_wait = True
+                self.may_wait = True
                 self.lock.release()
 
         def in_turn() -> Answer:
@@ -61,7 +61,7 @@ class Reading:
 
     def before_waiting(self) -> None:
         """Call it before anything slow that this class does not do."""
-        if not self._may_wait:
+        if not self.may_wait:
             raise _WouldWaitError
 
     def open(self, disk: Disk, name: str) -> DiskFile | None:
@@ -76,14 +76,14 @@ class Reading:
 
     def pread(self, file: DiskFile, size: int, offset: int) -> bytes:
         """As `DiskFile.pread`."""
-        if self._may_wait:
+        if self.may_wait:
             return file.pread(size, offset)
         return self.gather(file, array("q", (offset,)), size)
 
     def gather(self, file: DiskFile, offsets: "array[int]", size: int) -> bytes:
         """The same from each offset."""
         if native.IS_COMPILED and isinstance(file, RealFile):
-            data = native.sealing.gather(file.fileno(), offsets, size, self._may_wait)
+            data = native.sealing.gather(file.fileno(), offsets, size, self.may_wait)
             if data is not None:
                 return data
         self.before_waiting()
@@ -91,8 +91,8 @@ class Reading:
 
     def read_ahead(self, file: DiskFile, offsets: Iterable[int]) -> None:
         """Have the disk read these pages all at once, not one by one as they are needed."""
-        if self._may_wait and native.IS_COMPILED and isinstance(file, RealFile):
-            native.sealing.gather(file.fileno(), array("q", offsets), 1, self._may_wait)
+        if self.may_wait and native.IS_COMPILED and isinstance(file, RealFile):
+            native.sealing.gather(file.fileno(), array("q", offsets), 1, self.may_wait)
 
     def page(self, owner: object, place: Place, read: Callable[[Place], Answer]) -> Answer:
         """A page from the cache, or else from `read`. owner: stands for the file while it is open."""

@@ -17,7 +17,7 @@ import re
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from mmap import mmap
 from typing import Final
 
@@ -27,14 +27,14 @@ from crc32c import crc32c
 from raftpay import native
 from raftpay.archive import filters
 from raftpay.archive.chain import DERIVED_FOLDER
-from raftpay.archive.filters import BLOCK_BYTES, BLOCKS_PER_PAGE, IDS_PER_BLOCK, OTHER_KEYS_PER_BLOCK, Shape
+from raftpay.archive.filters import BLOCK_BYTES, BLOCKS_PER_PAGE, Shape
 from raftpay.archive.keys import Bounds
 from raftpay.archive.pages import CONTENT_BYTES, PageDamagedError, PagedFile
 from raftpay.archive.reading import Reading
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import DiskFile
 
-FORMAT_VERSION: Final = 3
+FORMAT_VERSION: Final = 4
 # A page has so many fingerprints of 8 bytes, then as many offsets of 4.
 PAGE_ENTRIES: Final = CONTENT_BYTES // 12
 OFFSETS_START: Final = 8 * PAGE_ENTRIES
@@ -43,6 +43,9 @@ ORDINALS_MAX: Final = 2**32 - 1
 _NAME: Final = re.compile(rf"{DERIVED_FOLDER}/ids-([0-9]{{8,}})-([0-9]{{8,}})\.run")
 _MAGIC: Final = b"raftpayI"
 _START: Final = struct.Struct("<8sII")
+# Whoever asks for so many keys at once will soon need the whole filter, which is then read in pieces of so many pages.
+_MANY_KEYS: Final = 128
+_LOADED_PAGES: Final = 128
 
 
 def run_name(segments: range) -> str:
@@ -93,7 +96,7 @@ class Layout:
     def __init__(self, head: Head) -> None:
         encoded = head.encode()
         page = -(-len(encoded) // CONTENT_BYTES)
-        id_blocks, other_blocks = head.id_keys // IDS_PER_BLOCK + 1, head.other_keys // OTHER_KEYS_PER_BLOCK + 1
+        id_blocks, other_blocks = filters.blocks_for(head.id_keys, head.other_keys)
         self.filter = Shape(id_blocks, other_blocks, page, crc32c(encoded))
         page += -(-(id_blocks + other_blocks) // BLOCKS_PER_PAGE)
         self.levels: list[tuple[int, int]] = []
@@ -118,6 +121,7 @@ class Run:
         self.segments = range(head.first, head.last + 1)
         self.name = run_name(self.segments)
         self.memory: mmap | None = None
+        self._loaded_pages = 0
         self.has_bad_filter = False
         self._reading, self._open_file = reading, open_file
         self._opened: tuple[DiskFile, PagedFile] | None = None
@@ -146,10 +150,27 @@ class Run:
 
     def sift(self, prints: "array[int]", places: "array[int]") -> "array[int]":
         """Those of the places whose fingerprints may be in the run, in any order."""
+        if len(places) >= _MANY_KEYS and not self.has_bad_filter:
+            self._load_more()
         sift = native.sealing.sift if native.IS_COMPILED else filters.sift
         found = sift(prints, places, self._shape, self.memory, self._blocks)
         self.has_bad_filter |= found is None
         return places if found is None else found
+
+    def _load_more(self) -> None:
+        memory, size = self.memory, BLOCKS_PER_PAGE * BLOCK_BYTES
+        start = self._loaded_pages * size
+        if memory is None or start >= len(memory):
+            return
+        count = min(_LOADED_PAGES, -(-(len(memory) - start) // size))
+        try:
+            data = memoryview(self._open()[1].pages(self.layout.filter.first_page + self._loaded_pages, count))
+        except CorruptionError:
+            self.has_bad_filter = True
+            return
+        blocks = b"".join([data[at : at + size] for at in range(0, len(data), CONTENT_BYTES)])[: len(memory) - start]
+        memory[start : start + len(blocks)] = blocks
+        self._loaded_pages += count
 
     def _blocks(self, offsets: "array[int]") -> bytes:
         try:
@@ -158,6 +179,12 @@ class Run:
             data = b""
         # Zeros are no block.
         return data if len(data) == len(offsets) * BLOCK_BYTES else bytes(len(offsets) * BLOCK_BYTES)
+
+    def read_ahead(self, fingerprints: Iterable[int]) -> None:
+        """Prepares `ordinals` of these."""
+        if self._reading.may_wait and len(self.layout.levels) > 1:
+            leaves = (self.layout.levels[0][0] + self._place_of(one, 0, lowest=1) for one in fingerprints)
+            self._open()[1].read_ahead([leaf * CONTENT_BYTES for leaf in leaves])
 
     def ordinals(self, fingerprint: int, among: range) -> Iterator[int]:
         """The ordinals among these that the fingerprint leads to, in their order: ascending or descending."""
@@ -175,10 +202,10 @@ class Run:
                 at += among.step
             place = number * PAGE_ENTRIES + at
 
-    def _place_of(self, fingerprint: int, offset: int) -> int:
-        """How many entries are less than this one."""
+    def _place_of(self, fingerprint: int, offset: int, *, lowest: int = 0) -> int:
+        """How many entries are less than this one. lowest: 1 for the number of the page where it would be."""
         place = 0
-        for level in range(len(self.layout.levels) - 1, -1, -1):
+        for level in range(len(self.layout.levels) - 1, lowest - 1, -1):
             prints, offsets = self._page(level, place)
             at = bisect_left(prints, fingerprint)
             if at < len(prints) and prints[at] == fingerprint:

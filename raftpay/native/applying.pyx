@@ -36,16 +36,10 @@ cdef extern from *:
     #if !defined(__SIZEOF_INT128__) || __BYTE_ORDER__ != __ORDER_LITTLE_ENDIAN__
     #error "needs a 64-bit little-endian machine; others run the Python code"
     #endif
-    #if PY_VERSION_HEX >= 0x030E0000
-    #define raftpay_full_hash Py_HashBuffer
-    #else
-    #define raftpay_full_hash _Py_HashBytes
-    #endif
     /* `make sanitize` lets many texts share a fingerprint. */
     #ifndef RAFTPAY_HASH_MASK
     #define RAFTPAY_HASH_MASK -1
     #endif
-    #define raftpay_hash(text, size) (raftpay_full_hash(text, size) & RAFTPAY_HASH_MASK)
     /* Without the empty asm, GCC drops calls of functions that do nothing but prefetch. */
     #define raftpay_prefetch(place) do { __builtin_prefetch(place); __asm__ volatile(""); } while (0)
     #define raftpay_room_of(column) ((column)->allocated)
@@ -53,7 +47,7 @@ cdef extern from *:
     #define raftpay_set_size(column, size) ((column)->ob_size = (size))
     """
     const uint32_t RAFTPAY_SOURCE
-    Py_hash_t hash_of "raftpay_hash" (const void *text, Py_ssize_t size) noexcept
+    const uint64 RAFTPAY_HASH_MASK
     # Starts loading memory that is needed a few steps later. Waiting for it is most of the cost of a large ledger.
     void prefetch "raftpay_prefetch" (const void *place) noexcept
     # How many cells an array has memory for, and how many of them are in use.
@@ -61,6 +55,8 @@ cdef extern from *:
     void set_size "raftpay_set_size" (array column, Py_ssize_t size) noexcept
     # Sums of balances can exceed 64 bits.
     ctypedef long long wide "__int128"
+    ctypedef unsigned long long uint128 "unsigned __int128"
+    uint64 swapped "__builtin_bswap64" (uint64 number) noexcept
 
 cdef extern from "Python.h":
     ctypedef struct PyObject
@@ -90,10 +86,10 @@ cdef enum:
     NANOSECONDS = 1000000000
     # How many transfers ahead memory is loaded.
     AHEAD = 12
+    STEP = 6
+    SPARE_CELLS = 40
     # How far from a guess a search begins.
     NEAR = 8
-    # The names of so few accounts stay in the processor's cache.
-    CACHED_NAMES = 2048
     NO_AMOUNT = -1
     NO_LINK = -1
     # In place of the row of an account.

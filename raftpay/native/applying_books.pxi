@@ -82,18 +82,15 @@ cdef class View:
         return 0
 
     cdef int reserve(self, TransferCommand command) except -1:
+        # Without the spare cells, the columns of a full batch lie 64 KiB apart, and evict each other from the cache.
+        cdef Py_ssize_t count = command._count + command._whole_count + SPARE_CELLS
         for column in self.numbers:
-            _reserve(<array>column, command._count + command._whole_count)
-        for texts, size in (
-            (self.ids, command._id_bytes),
-            (self.references, command._reference_bytes),
-            (self.target_ids, command._target_bytes),
-            (self.callers, 0),
-            (self.metadata, 0),
-            (self.transaction_ids, 0),
-        ):
-            (<Texts>texts).reserve(size)
-            _reserve((<Texts>texts)._ends, command._count + command._whole_count)
+            _reserve(<array>column, count)
+        self.ids.reserve(command._id_bytes)
+        self.references.reserve(command._reference_bytes)
+        self.target_ids.reserve(command._target_bytes)
+        for texts in (self.ids, self.references, self.target_ids, self.callers, self.metadata, self.transaction_ids):
+            _reserve((<Texts>texts)._ends, count)
         return 0
 
     cdef inline int append(self, Row *row) except -1:

@@ -13,8 +13,88 @@ cdef inline Span _span_of(str text) noexcept:
     return Span(PyUnicode_1BYTE_DATA(text), PyUnicode_GET_LENGTH(text))
 
 
+cdef inline uint64 _word(const char *text) noexcept:
+    cdef uint64 word
+    memcpy(&word, text, 8)
+    return word
+
+
+cdef inline uint64 _short_word(const char *text, Py_ssize_t size) noexcept:
+    """A number that tells apart the texts of one size, below eight bytes."""
+    cdef uint32_t first, last
+    if size >= 4:
+        memcpy(&first, text, 4)
+        memcpy(&last, text + size - 4, 4)
+        return <uint64>first << 32 | last
+    return <uint8_t>text[0] << 16 | <uint8_t>text[size >> 1] << 8 | <uint8_t>text[size - 1] if size else 0
+
+
+# Ids are short: for them, calling the C library takes longer than the work. These go by words, and the last word may
+# overlap the one before.
+
 cdef inline bint _is_same(Span one, Span other) noexcept:
-    return one.size == other.size and not (one.size and memcmp(one.at, other.at, one.size))
+    cdef Py_ssize_t at = 0, size = one.size
+    if size != other.size:
+        return False
+    if size < 8:
+        return _short_word(one.at, size) == _short_word(other.at, size)
+    while at + 8 < size:
+        if _word(one.at + at) != _word(other.at + at):
+            return False
+        at += 8
+    return _word(one.at + size - 8) == _word(other.at + size - 8)
+
+
+cdef inline bint _is_less(Span one, Span other) noexcept:
+    cdef Py_ssize_t at = 0, size = min(one.size, other.size)
+    while at + 8 <= size:
+        if _word(one.at + at) != _word(other.at + at):
+            return swapped(_word(one.at + at)) < swapped(_word(other.at + at))
+        at += 8
+    while at < size and one.at[at] == other.at[at]:
+        at += 1
+    return <uint8_t>one.at[at] < <uint8_t>other.at[at] if at < size else one.size < other.size
+
+
+cdef inline void _copy(char *to, Span text) noexcept:
+    """text: not empty."""
+    cdef Py_ssize_t size = text.size
+    if size > 64:
+        memcpy(to, text.at, size)
+    elif size > 32:
+        memcpy(to, text.at, 32)
+        memcpy(to + size - 32, text.at + size - 32, 32)
+    elif size >= 16:
+        memcpy(to, text.at, 16)
+        memcpy(to + size - 16, text.at + size - 16, 16)
+    elif size >= 8:
+        memcpy(to, text.at, 8)
+        memcpy(to + size - 8, text.at + size - 8, 8)
+    elif size >= 4:
+        memcpy(to, text.at, 4)
+        memcpy(to + size - 4, text.at + size - 4, 4)
+    else:
+        to[0], to[size >> 1], to[size - 1] = text.at[0], text.at[size >> 1], text.at[size - 1]
+
+
+# From Python's own secret, so that nobody can choose texts whose fingerprints collide.
+cdef uint64 _SEED = <uint64><int64>hash(b"seed"), _FACTOR = <uint64><int64>hash(b"factor") | 1
+
+
+cdef inline uint64 _folded(uint64 number) noexcept:
+    cdef uint128 product = <uint128>number * _FACTOR
+    return <uint64>product ^ <uint64>(product >> 64)
+
+
+cdef inline uint64 hash_of(const char *text, Py_ssize_t size) noexcept:
+    """Mixes like archive.keys.fingerprints."""
+    cdef uint64 state = _SEED
+    cdef Py_ssize_t at = 0
+    while at + 8 < size:
+        state = _folded(state ^ _word(text + at))
+        at += 8
+    state = _folded(state ^ (_word(text + size - 8) if size >= 8 else _short_word(text, size)))
+    return _folded(state ^ <uint64>size) & RAFTPAY_HASH_MASK
 
 
 cdef inline bint _is_ascii(Span text) noexcept:
@@ -65,16 +145,6 @@ cdef inline int _shorten(array column, Py_ssize_t count) except -1:
     return 0
 
 
-cdef inline uint64 _word(const char *text, Py_ssize_t size, Py_ssize_t start) noexcept:
-    """Eight bytes of a text as a number, with zeros for those after its end."""
-    cdef uint64 word = 0
-    if size < 8:
-        memcpy(&word, text, size)
-        return word
-    memcpy(&word, text + min(start, size - 8), 8)
-    return word >> 8 * max(0, start + 8 - size)
-
-
 @cython.final
 cdef class Texts:
     """A column of texts. Behaves like a list of str, as far as the ledger uses one.
@@ -100,12 +170,14 @@ cdef class Texts:
 
     cdef inline int add(self, Span text) except -1:
         """Adds a text, which may be one of this column."""
-        cdef size_t offset = <size_t>text.at - <size_t>PyByteArray_AS_STRING(self._data)
+        cdef size_t offset
         if text.size:
-            self.reserve(text.size)
-            if offset < <size_t>self._size:
-                text.at = PyByteArray_AS_STRING(self._data) + offset
-            memcpy(PyByteArray_AS_STRING(self._data) + self._size, text.at, text.size)
+            if self._size + text.size > Py_SIZE(self._data):
+                offset = <size_t>text.at - <size_t>PyByteArray_AS_STRING(self._data)
+                self.reserve(text.size)
+                if offset < <size_t>self._size:
+                    text.at = PyByteArray_AS_STRING(self._data) + offset
+            _copy(PyByteArray_AS_STRING(self._data) + self._size, text)
             self._size += text.size
         return _append[int64](self._ends, self._size)
 
@@ -208,36 +280,47 @@ cdef class Texts:
         """How many characters each text has."""
         cdef array lengths = clone(_INT32, len(self), zero=False)
         cdef const char *data = PyByteArray_AS_STRING(self._data)
-        cdef Py_ssize_t place, byte
-        cdef bint is_ascii = _is_ascii(Span(data, self._size))
-        for place in range(len(self)):
-            lengths.data.as_ints[place] = <int32_t>(self.end(place) - self.start(place))
-            if not is_ascii:
-                for byte in range(self.start(place), self.end(place)):
+        cdef const int64 *ends = self._ends.data.as_longlongs
+        cdef int *length = lengths.data.as_ints
+        cdef Py_ssize_t place, byte, count = len(self)
+        if count:
+            length[0] = <int32_t>ends[0]
+        for place in range(1, count):
+            length[place] = <int32_t>(ends[place] - ends[place - 1])
+        if not _is_ascii(Span(data, self._size)):
+            for place in range(count):
+                for byte in range(self.start(place), ends[place]):
                     # All bytes of a character but the first are 0b10xxxxxx.
-                    lengths.data.as_ints[place] -= data[byte] & 0xC0 == 0x80
+                    length[place] -= data[byte] & 0xC0 == 0x80
         return lengths
 
-    cdef inline bytes encoded(self, Py_ssize_t place):
-        return self.at(place)[: self.end(place) - self.start(place)]
-
-    cdef inline bint is_less(self, Py_ssize_t place, Py_ssize_t other) noexcept:
-        cdef Py_ssize_t size = self.end(place) - self.start(place), other_size = self.end(other) - self.start(other)
-        cdef int order = memcmp(self.at(place), self.at(other), min(size, other_size))
-        return order < 0 or (order == 0 and size < other_size)
+    cdef bint _are_equal(self, Py_ssize_t first, Py_ssize_t last) noexcept:
+        """Whether the texts [first, last), at least one, are all the same, as callers and unused columns are."""
+        cdef const int64 *ends = self._ends.data.as_longlongs
+        cdef int64 size = self.span(first).size, rest = ends[last - 1] - ends[first], difference = 0
+        cdef Py_ssize_t place
+        if rest != size * (last - 1 - first):
+            return False
+        if not rest:
+            return True
+        if memcmp(self.at(first), self.at(first + 1), rest):
+            return False
+        for place in range(first + 1, last):
+            difference |= ends[place] - ends[place - 1] - size
+        return not difference
 
     def extremes(self, Py_ssize_t first, Py_ssize_t last):
         """The least and the greatest of the texts [first, last), at least one, as UTF-8."""
         assert 0 <= first < last <= len(self)
-        cdef Py_ssize_t place, least = first, greatest = first
-        if self.start(first) == self.end(last - 1):
-            return b"", b""
-        for place in range(first + 1, last):
-            if self.is_less(greatest, place):
-                greatest = place
-            elif self.is_less(place, least):
-                least = place
-        return self.encoded(least), self.encoded(greatest)
+        cdef Span text, least = self.span(first), greatest = least
+        cdef Py_ssize_t place
+        for place in range(last if self._are_equal(first, last) else first + 1, last):
+            text = self.span(place)
+            if _is_less(greatest, text):
+                greatest = text
+            elif _is_less(text, least):
+                least = text
+        return least.at[: least.size], greatest.at[: greatest.size]
 
     def runs(self, Py_ssize_t first, Py_ssize_t last):
         """As digest.runs_of."""
@@ -245,7 +328,7 @@ cdef class Texts:
         cdef array counts = clone(_INT32, 0, zero=False)
         cdef Texts texts = Texts()
         cdef Py_ssize_t place, start = first
-        for place in range(first + 1, last + 1):
+        for place in range(last if first < last and self._are_equal(first, last) else first + 1, last + 1):
             if place == last or not _is_same(self.span(place), self.span(start)):
                 _append[int32_t](counts, place - start)
                 texts.add(self.span(start))

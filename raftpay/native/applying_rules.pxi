@@ -198,22 +198,25 @@ cdef class Engine(Tables):
         cdef Names names = self._accounts.names
         cdef Event *event
         cdef Py_ssize_t place
-        cdef int step
         if names._count != len(self._currencies):
             names.update(self._accounts.ids)
-        for place in range(command._count):
-            if place + AHEAD < command._count and names._count > CACHED_NAMES:
-                for step in range(3):
-                    event = &command._events[place + AHEAD - step * (AHEAD // 3)]
-                    names.prefetch(event.debit_fingerprint, step)
-                    names.prefetch(event.credit_fingerprint, step)
-            event = &command._events[place]
-            event.debit = event.credit = UNNAMED
-            if event.debit_account.size:
-                event.debit = names.row_of(event.debit_fingerprint, command.span(event.debit_account))
-            if event.credit_account.size:
-                event.credit = names.row_of(event.credit_fingerprint, command.span(event.credit_account))
-            event.likely_debit, event.likely_credit = event.debit, event.credit
+        # Each step loads what the next one needs, some transfers later.
+        for place in range(-3 * STEP, command._count):
+            if 0 <= place + 3 * STEP < command._count:
+                event = &command._events[place + 3 * STEP]
+                prefetch(names.slot(event.debit_fingerprint))
+                prefetch(names.slot(event.credit_fingerprint))
+            if 0 <= place + 2 * STEP < command._count:
+                event = &command._events[place + 2 * STEP]
+                event.debit, event.credit = names.guess(event.debit_fingerprint), names.guess(event.credit_fingerprint)
+            if 0 <= place + STEP < command._count:
+                names.prefetch_name(command._events[place + STEP].debit)
+                names.prefetch_name(command._events[place + STEP].credit)
+            if place >= 0:
+                event = &command._events[place]
+                event.debit = names.confirmed(event.debit, event.debit_fingerprint, command.span(event.debit_account))
+                event.credit = names.confirmed(event.credit, event.credit_fingerprint, command.span(event.credit_account))
+                event.likely_debit, event.likely_credit = event.debit, event.credit
         return 0
 
     cdef int _prefetch(self, Py_ssize_t place) except -1:

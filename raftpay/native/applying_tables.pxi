@@ -1,6 +1,6 @@
 # Tables in place of dicts and a heap. Part of applying.pyx.
 #
-# The fingerprint of a text is Python's own keyed hash; equal ones are told apart by the texts.
+# The fingerprint of a text is its `hash_of`; equal ones are told apart by the texts.
 
 cdef struct Slot:
     uint64 fingerprint
@@ -192,22 +192,27 @@ cdef class Names(RowTable):
             self._texts.append(ids[row])
             self.put(hash_of(self._texts.at(row), self._texts.end(row) - self._texts.start(row)), row)
 
-    cdef inline void prefetch(self, uint64 fingerprint, int step) noexcept:
-        """Loads what `row_of` will read, in three steps: each says where the next one is."""
+    cdef inline int32_t guess(self, uint64 fingerprint) noexcept:
+        """The first row with this fingerprint, or UNKNOWN. Begins to load where its name is."""
         cdef uint64 place = fingerprint
-        if step == 0:
-            prefetch(self.slot(place))
-            prefetch(self.slot(place + 3))
-            return
         while self.slot(place).number and self.slot(place).fingerprint != fingerprint:
             place += 1
-        cdef int64 row = self.slot(place).number - 1
-        if row > 0 and step == 1:
+        cdef int32_t row = <int32_t>self.slot(place).number - 1
+        if row > 0:
             prefetch(self._texts._ends.data.as_longlongs + row - 1)
             prefetch(self._texts._ends.data.as_longlongs + row)
-        elif row > 0:
+        return row
+
+    cdef inline void prefetch_name(self, int32_t row) noexcept:
+        if row >= 0:
             prefetch(self._texts.at(row))
             prefetch(self._texts.at(row + 1))
+
+    cdef inline int32_t confirmed(self, int32_t guess, uint64 fingerprint, Span name) noexcept:
+        """As `row_of`, after a guess. UNNAMED for an empty name."""
+        if not name.size:
+            return UNNAMED
+        return guess if guess >= 0 and _is_same(self._texts.span(guess), name) else self.row_of(fingerprint, name)
 
     cdef inline int32_t row_of(self, uint64 fingerprint, Span name) noexcept:
         """UNKNOWN for an unknown account."""

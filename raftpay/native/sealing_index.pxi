@@ -124,6 +124,17 @@ cdef inline Py_ssize_t _family(const char *text, Py_ssize_t size) noexcept nogil
     return 0 if size == UUID_LENGTH and text[UUID_VERSION_PLACE] == b"7" else size
 
 
+cdef inline int _order(const char *one, const char *other, Py_ssize_t size) noexcept nogil:
+    """As memcmp, which random ids seldom need."""
+    cdef uint64 first, second
+    if size >= 8:
+        memcpy(&first, one, 8)
+        memcpy(&second, other, 8)
+        if first != second:
+            return 1 if swapped(first) > swapped(second) else -1
+    return memcmp(one, other, size)
+
+
 def bounds_of(bytes data not None, array ends not None):
     """As archive.keys.bounds_of."""
     cdef const int64 *end = _ends_in(data, ends)
@@ -139,9 +150,9 @@ def bounds_of(bytes data not None, array ends not None):
             family = _family(text, size)
             if least[family] == NULL:
                 least[family] = greatest[family] = text
-            elif memcmp(text, greatest[family], size) > 0:
+            elif _order(text, greatest[family], size) > 0:
                 greatest[family] = text
-            elif memcmp(text, least[family], size) < 0:
+            elif _order(text, least[family], size) < 0:
                 least[family] = text
         text += size
     found = {}
@@ -159,7 +170,7 @@ def within(bytes data not None, array ends not None, array places, dict bounds n
     cdef const char *least[ID_LENGTH_MAX + 1]
     cdef const char *greatest[ID_LENGTH_MAX + 1]
     cdef const char *text
-    cdef Py_ssize_t at, place, start, size, family, count = len(ends), kept = 0
+    cdef Py_ssize_t at, place, start, size, family, texts = len(ends), count = texts, kept = 0
     cdef bytes low, high
     if places is not None:
         wanted, count = _cells(places), len(places)
@@ -170,13 +181,13 @@ def within(bytes data not None, array ends not None, array places, dict bounds n
     cdef array found = clone(_PLACES, count, zero=False)
     for at in range(count):
         place = at if wanted == NULL else wanted[at]
-        assert 0 <= place < len(ends)
+        assert 0 <= place < texts
         start = end[place - 1] if place else 0
         text, size = PyBytes_AS_STRING(data) + start, end[place] - start
         if not 0 < size <= ID_LENGTH_MAX:
             continue
         family = _family(text, size)
-        if least[family] != NULL and memcmp(text, greatest[family], size) <= 0 <= memcmp(text, least[family], size):
+        if least[family] != NULL and _order(text, greatest[family], size) <= 0 <= _order(text, least[family], size):
             found.data.as_longlongs[kept] = place
             kept += 1
     return found[:kept]
@@ -200,7 +211,11 @@ cdef inline uint32_t _next_bit(uint64 *state) noexcept nogil:
 
 cdef inline bint _has(const uint32_t *block, uint64 fingerprint) noexcept nogil:
     cdef uint32_t bit, found = 1
-    for _ in range(FILTER_BITS_PER_KEY):
+    cdef int count
+    for count in range(FILTER_BITS_PER_KEY):
+        # By now nearly all keys are ruled out, so the processor foresees the branch.
+        if count == FILTER_BITS_PER_KEY // 2 and not found:
+            return False
         bit = _next_bit(&fingerprint)
         found &= block[bit >> 5] >> (bit & 31)
     return found
@@ -223,7 +238,7 @@ def fill(uint32_t[:, ::1] blocks not None, uint64 first, const uint64[::1] print
     cdef uint32_t bit
     cdef uint32_t *block
     assert blocks.shape[1] == FILTER_WORDS + 1
-    for place in range(len(prints)):
+    for place in range(prints.shape[0]):
         state = prints[place]
         assert _block_of(state, &shape) - first < <uint64>blocks.shape[0]
         block = &blocks[_block_of(state, &shape) - first, 0]
@@ -237,14 +252,14 @@ def sift(array prints not None, array places not None, tuple described not None,
     cdef Shape shape = Shape(described[0], described[1], described[2], described[3])
     cdef const uint64 *known = <const uint64 *>_cells(prints)
     cdef const int64 *wanted = _cells(places)
-    cdef Py_ssize_t at, count = len(places), passed = 0, missed = 0
+    cdef Py_ssize_t at, count = len(places), keys = len(prints), passed = 0, missed = 0
     cdef uint64 number, cached = 0 if memory is None else len(memory) // FILTER_BYTES
     cdef array found = clone(_PLACES, count, zero=False), unknown = clone(_PLACES, count, zero=False)
     cdef array offsets = clone(_PLACES, count, zero=False)
     cdef uint32_t[FILTER_WORDS + 1] block
     cdef const uint32_t *held
     for at in range(count):
-        assert 0 <= wanted[at] < len(prints)
+        assert 0 <= wanted[at] < keys
     for at in range(count):
         number = _block_of(known[wanted[min(at + AHEAD, count - 1)]], &shape)
         if number < cached:
