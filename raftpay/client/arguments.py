@@ -26,7 +26,6 @@ from raftpay.ledger import (
     TransferFlag,
     logged,
 )
-from raftpay.ledger.logged import scan_transfers
 from raftpay.operations import Asked, Lookup, Operation, Operations
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
@@ -120,9 +119,9 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
         events = listed(events, kind.name, kind.struct)
     if len(events) == 1 and type(events[0]) is kind.struct:
         # Most calls, and those in which every step counts.
-        encoded, _, is_alone = _encode_checked(kind, events, 0)
-        if len(encoded) <= EVENTS_BYTES_MAX:
-            return [EventBatch(encoded[1:], 1, is_alone)]
+        body, _, is_alone = _encode_checked(kind, events, 0)
+        if len(body) < EVENTS_BYTES_MAX:
+            return [EventBatch(body, 1, is_alone)]
     if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
         raise invalid(f"{kind.name}[{index}]", f"found {type(events[index]).__name__}, expected {kind.struct.__name__}")
@@ -144,7 +143,8 @@ def _encode_some(
     """
     if not events:
         return []
-    encoded, is_tied, is_alone = _encode_checked(kind, events, first)
+    body, is_tied, is_alone = _encode_checked(kind, events, first)
+    size_bytes = header_length(len(events)) + len(body)
     if is_part and is_tied:
         raise Rejected(
             f"{kind.name}: more than {BATCH_EVENTS_MAX} (BATCH_EVENTS_MAX) events, some of them LINKED or IMPORTED: "
@@ -152,11 +152,11 @@ def _encode_some(
             code="limit",
             field=kind.name,
         )
-    if len(encoded) <= EVENTS_BYTES_MAX:
-        return [EventBatch(encoded[header_length(len(events)) :], len(events), is_alone)]
+    if size_bytes <= EVENTS_BYTES_MAX:
+        return [EventBatch(body, len(events), is_alone)]
     if is_tied or len(events) == 1:
         raise Rejected(
-            f"{kind.name}[{first}]: {len(events)} event(s) that must travel together are {len(encoded)} bytes long, "
+            f"{kind.name}[{first}]: {len(events)} event(s) that must travel together are {size_bytes} bytes long, "
             f"at most {EVENTS_BYTES_MAX} fit into a request",
             code="limit",
             field=f"{kind.name}[{first}]",
@@ -169,25 +169,26 @@ def _encode_some(
 
 
 def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> tuple[bytes, bool, bool]:
-    """Return the events' bytes, whether they must stay in one request, and whether they need it for themselves.
+    """Return the batch's body, whether they must stay in one request, and whether they need it for themselves.
 
     A chain that is left open would take in the next caller's events. An import is all of a request, or none.
     Any: accounts or transfers.
     """
     try:
-        encoded = logged.encode_events(events)
-        count, all_flags, last_flags = scan_transfers(encoded) if kind.struct is Transfer else (0, 0, 0)
-        if not count:
+        if kind.struct is Transfer and (packed := logged.pack_transfers(events)):
+            body, all_flags, last_flags = packed
+        else:
             # A struct does not check its values when built. Decoding what will be sent does, with the server's own
             # types, at 0.6 us an event.
-            decoded = kind.decoder.decode(encoded)
+            encoded = logged.encode_events(events)
+            body, decoded = encoded[header_length(len(events)) :], kind.decoder.decode(encoded)
             all_flags, last_flags = reduce(or_, map(_flags_of, decoded)), decoded[-1].flags
     except (ValueError, TypeError, OverflowError, RecursionError):
         for index, event in enumerate(events):
             check_fields(event, f"{kind.name}[{first + index}].")
         raise
     is_import = all_flags & kind.imported
-    return encoded, bool(is_import or all_flags & _LINKED), bool(is_import or last_flags & _LINKED)
+    return body, bool(is_import or all_flags & _LINKED), bool(is_import or last_flags & _LINKED)
 
 
 def check_fields(struct: Struct, where: str = "") -> None:

@@ -31,7 +31,7 @@ from raftpay.client.arguments import (
 from raftpay.client.attempts import carry
 from raftpay.client.changes import PAGE_EVENTS, async_changes_of
 from raftpay.client.connection import Connections
-from raftpay.client.creating import MOMENT_S, Creation, add_reasons, check_known
+from raftpay.client.creating import Creation, add_reasons, check_known
 from raftpay.client.doubts import Doubts
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.client.lanes import EventLane
@@ -175,9 +175,10 @@ class AsyncClient:
         self._secure = None if certificate is None else partial(call_any_node, certificate, token)
         if self._secure is not None:
             self._secure()
+        refusals = partial(self._look_up, Operations.lookup_refusals, read="linearizable")
         # The blocking twin uses it, too.
         self.account_creation: Final = Creation(ACCOUNT_EVENTS, self._open_lane)
-        self.transfer_creation: Final = Creation(TRANSFER_EVENTS, self._open_lane)
+        self.transfer_creation: Final = Creation(TRANSFER_EVENTS, self._open_lane, partial(add_reasons, refusals))
         self.transaction_creation: Final = TransactionCreation(TRANSACTION_EVENTS, self._open_lane)
         # Acts (method and parameters) that were sent and may have happened.
         self._doubts: Final = Doubts()
@@ -220,19 +221,7 @@ class AsyncClient:
         sent_before: pass True if another process or an earlier run may have sent some of these ids, as when a task
             is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected.
         """
-        deadline_s, clock = self._deadline(deadline_s), asyncio.get_running_loop().time
-        began_s = clock()
-        outcomes = await self.transfer_creation.create(transfers, deadline_s, sent_before=sent_before)
-        if not outcomes.are_ok and CreateTransferResult.ID_ALREADY_FAILED in outcomes.numbers:
-            ask = partial(self._look_up, Operations.lookup_refusals, read="linearizable")
-            try:
-                await add_reasons(
-                    outcomes, transfers, lambda ids: ask(ids, deadline_s=max(began_s + deadline_s - clock(), MOMENT_S))
-                )
-            except asyncio.CancelledError:
-                self.transfer_creation.doubt(transfers)
-                raise
-        return outcomes
+        return await self.transfer_creation.create(transfers, self._deadline(deadline_s), sent_before=sent_before)
 
     async def create_account(
         self, account: Account, *, deadline_s: float | None = None, sent_before: bool = False

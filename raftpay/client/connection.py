@@ -235,7 +235,7 @@ class Connections:
         connection = self._open.get(address)
         if connection is None or not connection.is_open or self.known.lineage is None:
             return None
-        return None if self.known.is_foreign_copy(connection.epoch) else connection
+        return None if connection.epoch.is_copy and self.known.is_foreign_copy(connection.epoch) else connection
 
     async def connect(self, address: str) -> Connection:
         """Return an open connection to this address. Raises OSError if none can be opened."""

@@ -8,6 +8,7 @@ open.
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
+from operator import itemgetter
 from typing import Any, ClassVar, Final, Generic
 
 from raftpay.client.answers import TRANSFER_RESULTS, Outcomes, ResultKind, ResultTable
@@ -20,42 +21,52 @@ from raftpay.ledger.results import STATE
 
 # What remains of a deadline that expires between two parts of a long list.
 MOMENT_S: Final = 0.001
+_without_receipts: Final = itemgetter(0, 1)
 
 
 class Creation(Generic[Event, ResultKind]):
     """Creates events of one kind for one client.
 
     open_lane: returns the lane that carries them; raises Rejected if the client cannot be used.
+    explain: adds to outcomes that have refusals, within so many seconds.
     doubts: events that were sent and may have happened.
     """
 
     lane: ClassVar[type[EventLane]] = EventLane
+    # Any: differs between the kinds.
+    _encode: ClassVar[Callable[[EventKind[Any, Any], Sequence[Any]], list[EventBatch]]] = staticmethod(encode_events)
 
     def __init__(
         self,
         kind: EventKind[Event, ResultKind],
         open_lane: Callable[["Creation[Any, Any]"], EventLane],  # Any: differs between the kinds
+        explain: Callable[[Outcomes[ResultKind], Sequence[Event], float], Awaitable[None]] | None = None,
     ) -> None:
         self.kind = kind
         self.doubts: Final = Doubts()
-        self._open_lane = open_lane
+        self._open_lane, self._explain = open_lane, explain
         self._lane: EventLane | None = None
 
     async def create(
         self, events: Sequence[Event], deadline_s: float, *, sent_before: bool = False
     ) -> Outcomes[ResultKind]:
         """Return an Outcome for each event. Raises ClientError; sent_before: as for AsyncClient.create_transfers."""
+        call: Call | None = None
         try:
             self._lane = lane = self._open_lane(self)
-            batches = self._encode(events)
+            batches = type(self)._encode(self.kind, events)
             deadline_s = check_deadline(deadline_s)
             if len(batches) == 1:
-                answers = [await lane.finish(lane.send(batches[0], deadline_s))]
+                call = lane.send(batches[0], deadline_s)
+                ends_s, answers = call.ends_s, [await lane.finish(call)]
             else:
-                answers = await self._send_in_parts(lane, batches, deadline_s)
+                ends_s = asyncio.get_running_loop().time() + deadline_s
+                answers = await self._send_in_parts(lane, batches, ends_s)
         except (NotCommitted, Rejected) as error:
             self.check_denial(error, events, sent_before=sent_before)
             raise
+        finally:
+            call = None  # It has the error, whose traceback would keep it.
         outcomes = self._outcomes(answers)
         if outcomes.are_ok:
             return outcomes
@@ -65,13 +76,16 @@ class Creation(Generic[Event, ResultKind]):
         if self.doubts:
             refused = outcomes.refused()
             self.doubts.settle(events[place].id for place, one in refused if one.result.result_class is STATE)
+        if self._explain is not None:
+            try:
+                await self._explain(outcomes, events, ends_s - asyncio.get_running_loop().time())
+            except asyncio.CancelledError:
+                self.doubt(events)
+                raise
         return outcomes
 
-    def _encode(self, events: Sequence[Event]) -> list[EventBatch]:
-        return encode_events(self.kind, events)
-
     def _outcomes(self, answers: Sequence[Answer]) -> Outcomes[ResultKind]:
-        return Outcomes(self.kind.results, [answer[:2] for answer in answers])
+        return Outcomes(self.kind.results, [*map(_without_receipts, answers)])
 
     def doubt(self, events: Sequence[Event]) -> None:
         """These may have happened, and their caller has not been told."""
@@ -90,18 +104,17 @@ class Creation(Generic[Event, ResultKind]):
             f"This call had no effect, but an earlier attempt may have happened, or may still. {advice}",
         ) from error
 
-    async def _send_in_parts(self, lane: EventLane, batches: list[EventBatch], deadline_s: float) -> list[Answer]:
+    async def _send_in_parts(self, lane: EventLane, batches: list[EventBatch], ends_s: float) -> list[Answer]:
         """In their order, because events may build on earlier ones; two at a time where the lane can keep that.
 
         The first goes alone: if it fails, the error is true of the whole list.
         """
         loop = asyncio.get_running_loop()
-        ends_at = loop.time() + deadline_s
         answers: list[Answer] = []
         ahead: Call | None = None
         try:
             for batch, following in zip(batches, [*batches[1:], None], strict=False):
-                left_s = max(ends_at - loop.time(), MOMENT_S)
+                left_s = max(ends_s - loop.time(), MOMENT_S)
                 call = ahead or lane.send(batch, left_s)
                 ahead = lane.send_ahead(following, left_s, call) if answers and following else None
                 answers.append(await lane.finish(call))
@@ -139,14 +152,20 @@ def _ids(events: Sequence[Event]) -> list[str]:
 
 
 async def add_reasons(
+    look_up: Callable[..., Awaitable[list[int]]],
     outcomes: Outcomes[CreateTransferResult],
     transfers: Sequence[Transfer],
-    look_up: Callable[[list[str]], Awaitable[list[int]]],
+    left_s: float,
 ) -> None:
     """Ask why the spent ids were refused. The outcomes are true without that, so a failure is no error."""
+    if CreateTransferResult.ID_ALREADY_FAILED not in outcomes.numbers:
+        return
+    clock = asyncio.get_running_loop().time
+    ends_s = clock() + left_s
     spent = [place for place, number in enumerate(outcomes.numbers) if number == CreateTransferResult.ID_ALREADY_FAILED]
     with contextlib.suppress(ClientError):
         for first in range(0, len(spent), QUERY_LIMIT_MAX):
             places = spent[first : first + QUERY_LIMIT_MAX]
-            numbers = await look_up([transfers[place].id for place in places])
+            ids = [transfers[place].id for place in places]
+            numbers = await look_up(ids, deadline_s=max(ends_s - clock(), MOMENT_S))
             outcomes._reasons.update(zip(places, map(TRANSFER_RESULTS.refusal_of, numbers), strict=True))

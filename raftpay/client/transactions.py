@@ -95,7 +95,8 @@ class TransactionLane(EventLane):
 class TransactionCreation(Creation[Transaction, CreateTransferResult]):
     lane = TransactionLane
 
-    def _encode(self, events: Sequence[Transaction]) -> list[EventBatch]:
+    @staticmethod
+    def _encode(_kind: object, events: Sequence[Transaction]) -> list[EventBatch]:
         events = listed(events, "transactions", Transaction)
         for index, event in enumerate(events):
             if type(event) is not Transaction:

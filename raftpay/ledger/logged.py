@@ -47,11 +47,16 @@ def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "Tr
 
 def encode_events(events: Sequence[Account | Transfer]) -> bytes:
     """Events of one kind as a msgpack array. Those without metadata lack that field, which an older leader rejects."""
-    is_transfers = bool(events) and isinstance(events[0], Transfer)
-    if is_transfers and native.IS_COMPILED and (encoded := native.applying.without_no_metadata(_encode(events))):
-        return encoded
-    fields = _OLDER_FIELDS[Transfer if is_transfers else Account]
+    fields = _OLDER_FIELDS[Transfer if events and isinstance(events[0], Transfer) else Account]
     return _encode([fields(event) if event.metadata in (None, {}) else event for event in events])
+
+
+def pack_transfers(transfers: Sequence[Transfer]) -> tuple[bytes, int, int] | None:
+    """`encode_events` without the head of the array, all flags together, and those of the last one. Raises as msgspec.
+
+    None where `scan_transfers` would say 0.
+    """
+    return native.applying.pack_transfers(_encode(transfers)) if native.IS_COMPILED else None
 
 
 def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:

@@ -21,18 +21,19 @@ cdef inline int64 _posted_change(int flags, int64 amount) noexcept:
 cdef class View:
     """The columns of a block, or of a part of the remains.
 
+    last: the newest column, which this module may not know.
     first: the row of a block's first cell. rows: the row of each cell of a part; None for a block.
     ended: how many holds of the part have ended that Remains has not been told of.
     """
 
-    cdef object cells
+    cdef object cells, last
     cdef Texts ids, references, target_ids, callers, metadata, transaction_ids
     cdef array debits, credits, amounts, timestamps, codes, flags, links, target_amounts, timeouts, rows
     cdef tuple numbers
     cdef int64 first, ended
 
     def __init__(self, cells, int64 first, array rows):
-        self.cells, self.first, self.rows = cells, first, rows
+        self.cells, self.last, self.first, self.rows = cells, cells.all[len(cells.all) - 1], first, rows
         self.ids, self.references, self.target_ids = cells.ids, cells.references, cells.target_ids
         self.callers, self.metadata, self.transaction_ids = cells.callers, cells.metadata, cells.transaction_ids
         self.numbers = (
@@ -301,7 +302,8 @@ cdef class Tables:
 
     cdef int _end(self) except -1:
         cdef View view
-        self._open.cells.pad()
+        if len(self._open.last) != self._open.count():
+            self._open.cells.pad()
         self._transfers.last_timestamp = self._last_timestamp
         self._books.volume += _int_of(self._volume)
         if self._opened:

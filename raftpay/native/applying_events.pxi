@@ -230,30 +230,21 @@ cdef tuple _scan(Log log):
     return count if log.at == log.end else 0, flags, last_flags
 
 
-def without_no_metadata(bytes transfers not None):
-    """For logged.encode_events. transfers: as msgspec encodes them. None if a field has the wrong type."""
+def pack_transfers(bytes transfers not None):
+    """For logged.pack_transfers. transfers: as msgspec encodes them."""
     cdef Log log = Log(transfers, 0, <uint32_t>len(transfers), len(transfers) > PAYLOAD_BYTES_MAX)
-    cdef bytearray made = bytearray(len(transfers))
-    cdef char *to = PyByteArray_AS_STRING(made)
-    cdef uint32_t count = _read_array(&log), size = log.at, start, end
-    cdef int field
-    memcpy(to, log.payload, size)
+    cdef bytes made = PyBytes_FromStringAndSize(NULL, len(transfers))
+    cdef char *to = PyBytes_AS_STRING(made)
+    cdef uint32_t count = _read_array(&log), size = 0, end
+    cdef int flags = 0, last_flags = 0
+    cdef Event event
     for _ in range(count):
-        start = log.at
-        _expect(&log, _read_big_endian(&log, 1) == 0x9C)
-        for field in range(11):
-            if field < 3 or 6 <= field <= 8:
-                _read_text(&log)
-            elif log.at < log.end and log.payload[log.at] == 0xC0:
-                log.at += 1
-            else:
-                _read_number(&log)
-        end = log.at
-        if _read_metadata(&log).size:
-            end = log.at
-        if log.is_odd:
+        _read_event(&log, &event)
+        if log.is_odd or not event.is_clean or log.payload[event.whole.start] != 0x9C:
             return None
-        memcpy(to + size, log.payload + start, end - start)
-        to[size] = <char>(0x9C if end == log.at else 0x9B)
-        size += end - start
-    return None if log.is_odd else to[:size]
+        # None and {} take one byte.
+        end = event.whole.size - (not event.metadata.size)
+        memcpy(to + size, log.payload + event.whole.start, end)
+        to[size] = <char>(0x9C if event.metadata.size else 0x9B)
+        size, flags, last_flags = size + end, flags | event.flags, event.flags
+    return (made[:size], flags, last_flags) if log.at == log.end and not log.is_odd else None

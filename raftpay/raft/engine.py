@@ -341,7 +341,8 @@ class Engine:
                 self._on_append_entries(peer, message)
             case AppendReply():
                 if self.elections.is_followed_by(peer, message.term):
-                    self._send_all(self.replication.answered(peer, message))
+                    if outgoing := self.replication.answered(peer, message):
+                        self._send_all(outgoing)
                     if message.match_index > self.stock.commit_index:
                         self._commit()
             case Heartbeat():

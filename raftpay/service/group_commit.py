@@ -30,6 +30,7 @@ from raftpay.service.write_queue import QueuedWrite, WriteQueue
 
 logger = logging.getLogger("raftpay.node")
 
+_request_of: Final = attrgetter("request")
 _event_count_of: Final = attrgetter("request.event_count")
 
 # A request is small if a command has room for so many of its size.
@@ -237,12 +238,14 @@ class GroupCommit:
     def _pump(self) -> None:
         self._is_pump_due = False
         try:
-            self._propose_waiting()
+            if self._queue.event_count:
+                self._propose_waiting()
         except (NotLeaderError, ClosedBooksError) as error:
             self._refuse_queue(error)
         if not self._in_flight:
             self._arm_sweep()
-            self._tell_drained()
+            if self._is_closed:
+                self._tell_drained()
 
     def _propose_waiting(self) -> None:
         """Raises like `check_writable`."""
@@ -272,19 +275,19 @@ class GroupCommit:
             else:
                 write.call.refuse(UNAVAILABLE, OUT_OF_TURN)
         if batch:
-            self._propose(batch)
+            self._propose(batch, version=version)
         return batch
 
-    def _propose(self, batch: list[QueuedWrite], after: Epoch | None = None) -> bool:
+    def _propose(self, batch: list[QueuedWrite], after: Epoch | None = None, *, version: int = 0) -> bool:
         """Propose the command for these requests, or refuse their calls. Returns whether it was proposed.
 
-        after: the epoch that begins with it.
+        after: the epoch that begins with it. version: `self.version`, if the caller has it.
         """
         try:
             # Later than every time in the log: the ledger has applied everything of earlier terms (is_ready), and later
             # times were given here.
             time = self._time.take(sum(map(_event_count_of, batch)), is_still=after == self._machine.epoch)
-            command = build_command(time, [write.request for write in batch], version=self.version)
+            command = build_command(time, [*map(_request_of, batch)], version=version or self.version)
             if after is not None:
                 command = encode_turn(Turn(self._machine.epoch, after, command))
             future = self._raft.propose(command)

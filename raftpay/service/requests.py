@@ -128,7 +128,10 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
     """Check a batch of transfers, a msgpack array. Raises ProtocolError naming the event and the field."""
     count, flags, _ = scan_transfers(events)
     if count:
-        return _checked(b"\x92\x02" + events, count, _feature(flags))
+        encoded = b"\x92\x02" + events
+        if flags & (HAS_METADATA | _MAKER_ONLY):
+            return _checked(encoded, count, _feature(flags))
+        return CheckedRequest(msgspec.Raw(encoded), len(encoded), count)
     try:
         transfers = _transfers_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError

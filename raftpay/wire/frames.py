@@ -107,7 +107,9 @@ class FrameDecoder:
         while (start := position + HEADER_BYTES) <= size:
             word, crc = _HEADER.unpack_from(received, position)
             flags, length = word >> _FLAGS_SHIFT, word & _LENGTH
-            begun = self._continued(flags, length)
+            # Most frames are whole payloads.
+            is_whole = flags < len(self._begun) and not self._begun[flags] and length <= self.frame_bytes_max
+            begun = self._begun[flags] if is_whole else self._continued(flags, length)
             if start + length > size:
                 break
             position = start + length
