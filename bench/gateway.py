@@ -14,6 +14,7 @@ import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from random import randrange
+from typing import cast
 
 import msgspec
 
@@ -26,7 +27,9 @@ from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import LOOPBACK, free_ports
 from raftpay.wire.file_limit import allow_files
 
-ROUNDS, TURN_S = 5, 2.0
+ROUNDS, TURN_S = 5, 1.0
+# Of the rates. Many short turns, because machines drift within seconds.
+RATE_ROUNDS = 15
 STREAM_PER_S, STREAM_S = 100, 4
 
 Pay = Callable[[list[Transfer]], Awaitable[None]]
@@ -52,30 +55,47 @@ def natively(cluster: LocalCluster) -> Connect:
     return connect
 
 
+class _Http(asyncio.Protocol):
+    """One connection, with one request at a time."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport, self._received = cast(asyncio.Transport, transport), b""
+
+    def call(self, line: str, value: object) -> "asyncio.Future[tuple[bytes, bytes]]":
+        """Gives the status and the body of the reply."""
+        body = msgspec.json.encode(value)
+        head = f"{line} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+        self.transport.write(f"{head}\r\n\r\n".encode() + body)
+        self._reply: asyncio.Future[tuple[bytes, bytes]] = asyncio.get_running_loop().create_future()
+        return self._reply
+
+    def data_received(self, data: bytes) -> None:
+        self._received += data
+        head, end, body = self._received.partition(b"\r\n\r\n")
+        if end and len(body) == int(head.partition(b"Content-Length: ")[2].partition(b"\r")[0]):
+            self._received = b""
+            self._reply.set_result((head[9:12], body))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if not self._reply.done():
+            self._reply.set_exception(ConnectionError("the gateway has hung up"))
+
+
 def over_http(port: int) -> Connect:
     def fields(one: Transfer) -> dict[str, str]:
         return {"debit_account": one.debit_account, "credit_account": one.credit_account, "amount": str(one.amount)}
 
     @contextlib.asynccontextmanager
     async def connect() -> AsyncIterator[Pay]:
-        async def call(line: str, value: object) -> tuple[bytes, bytes]:
-            body = msgspec.json.encode(value)
-            head = (
-                f"{line} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
-            )
-            writer.write(f"{head}\r\n\r\n".encode() + body)
-            reply = await reader.readuntil(b"\r\n\r\n")
-            return reply[9:12], await reader.readexactly(int(reply.partition(b"Content-Length: ")[2].split()[0]))
-
         async def pay(batch: list[Transfer]) -> None:
             if len(batch) == 1:
-                assert (await call(f"PUT /v1/transfers/{batch[0].id}", fields(batch[0])))[0] == b"201"
+                assert (await http.call(f"PUT /v1/transfers/{batch[0].id}", fields(batch[0])))[0] == b"201"
             else:
-                _, reply = await call("POST /v1/batches", {"transfers": [{"id": t.id, **fields(t)} for t in batch]})
-                assert reply.startswith(b'{"refused":0,')
+                body = {"transfers": [{"id": one.id, **fields(one)} for one in batch]}
+                assert (await http.call("POST /v1/batches", body))[1].startswith(b'{"refused":0,')
 
-        reader, writer = await asyncio.open_connection(LOOPBACK, port)
-        with contextlib.closing(writer):
+        transport, http = await asyncio.get_running_loop().create_connection(_Http, LOOPBACK, port)
+        with contextlib.closing(transport):
             yield pay
 
     return connect
@@ -89,7 +109,7 @@ async def rate(connect: Connect, *, connections: int, batch: int) -> float:
             count += batch
         return count
 
-    ready = [transfers(batch) for _ in range(60 if batch > 1 else 30_000)]
+    ready = [transfers(batch) for _ in range(30 if batch > 1 else 15_000)]
     async with contextlib.AsyncExitStack() as stack:
         payers = [await stack.enter_async_context(connect()) for _ in range(connections)]
         await asyncio.gather(*(pay(transfers(1)) for pay in payers))
@@ -127,7 +147,7 @@ async def stream_cost_s(cluster: LocalCluster, port: int, readers: int) -> float
 async def compare(cluster: LocalCluster, port: int) -> None:
     for title, connections, batch in (("64 connections", 64, 1), ("batches of 8,190", 1, BATCH_EVENTS_MAX)):
         ways = natively(cluster), over_http(port)
-        turns = [[await rate(way, connections=connections, batch=batch) for way in ways] for _ in range(ROUNDS)]
+        turns = [[await rate(way, connections=connections, batch=batch) for way in ways] for _ in range(RATE_ROUNDS)]
         native, http = map(statistics.median, zip(*turns, strict=True))
         print(f"{title}: native {native:,.0f} a second, HTTP {http:,.0f}, ratio {http / native:.2f}", flush=True)
     turns = [[await stream_cost_s(cluster, port, readers) for readers in (1, 1000)] for _ in range(ROUNDS)]

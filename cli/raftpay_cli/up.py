@@ -188,7 +188,7 @@ def _detach(settings: Settings, cluster: LocalCluster, options: list[str]) -> in
     log = cluster.directory / LOG_NAME
     with open(log, "wb", opener=create_owned) as output:
         process = subprocess.Popen(
-            [sys.executable, "-m", "raftpay_cli", "up", "--data", str(cluster.directory), *options],
+            [sys.executable, "-P", "-m", "raftpay_cli", "up", "--data", str(cluster.directory), *options],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,

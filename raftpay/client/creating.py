@@ -32,7 +32,7 @@ class Creation(Generic[Event, ResultKind]):
     doubts: events that were sent and may have happened.
     """
 
-    lane: ClassVar[type[EventLane]] = EventLane
+    lane: type[EventLane] = EventLane
     # Any: differs between the kinds.
     _encode: ClassVar[Callable[[EventKind[Any, Any], Sequence[Any]], list[EventBatch]]] = staticmethod(encode_events)
 

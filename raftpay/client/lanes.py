@@ -36,6 +36,9 @@ REQUESTS_IN_FLIGHT_MAX: Final = 2
 WAITING_EVENTS_MAX: Final = 1_000_000
 # Calls are searched for passed deadlines no more often than this, because there may be very many.
 EXPIRE_EVERY_S: Final = 0.01
+# Of GatheringLane: how long calls wait, and how many events are too many for that.
+GATHER_S: Final = 0.008
+GATHERED_MAX: Final = 256
 
 # The time of the first of one call's events, their result numbers, and their receipts if they are transactions.
 Answer = tuple[int, bytes, Sequence[Receipt]]
@@ -417,3 +420,23 @@ class EventLane(Lane[Answer]):
         if len(numbers) != count:
             raise ProtocolError(f"{len(numbers)} results came for {count} events")
         return lambda start, end: (timestamp + start, numbers[start:end], ())
+
+
+class GatheringLane(EventLane):
+    """For a gateway, whose calls trickle in and would make many small commands. While a request is in flight, a few
+    calls wait for its answer, but no longer than GATHER_S: on a long link they go on their own.
+    """
+
+    _gathering: asyncio.TimerHandle | None = None
+
+    def _flush_soon(self) -> None:
+        if not self._in_flight or self._waiting_events >= GATHERED_MAX:
+            super()._flush_soon()
+        elif self._gathering is None:
+            self._gathering = self._loop.call_later(GATHER_S, self._flush)
+
+    def _flush(self) -> None:
+        if self._gathering is not None:
+            self._gathering.cancel()
+            self._gathering = None
+        super()._flush()

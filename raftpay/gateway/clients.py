@@ -6,12 +6,13 @@ names, or else for the one that the operator gave.
 """
 
 import asyncio
-from collections import Counter, OrderedDict
+from collections import OrderedDict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from raftpay.client import AsyncClient
+from raftpay.client.lanes import GatheringLane
 from raftpay.errors import Rejected
 from raftpay.gateway.door import FailedLogins
 from raftpay.gateway.limits import Limits
@@ -38,13 +39,14 @@ class Clients:
         # By token and lineage (None for reading), the least recently used first.
         self._clients: OrderedDict[tuple[str, int | None], AsyncClient] = OrderedDict()
         # The requests in progress on each, and those that are to be closed after their last.
-        self._uses: Counter[AsyncClient] = Counter()
+        self._uses: dict[AsyncClient, int] = {}
         self._dropped: set[AsyncClient] = set()
         self._closing: set[asyncio.Task[None]] = set()
         self._failed = FailedLogins(limits)
         self._logins = asyncio.Semaphore(_LOGINS_AT_ONCE)
 
-    def _try_get(self, token: str, lineage: int | None) -> AsyncClient | None:
+    def try_get(self, token: str, lineage: int | None) -> AsyncClient | None:
+        """The client that `reader` or `writer` has returned before, if it is still there."""
         client = self._clients.get((token, lineage))
         if client is not None:
             self._clients.move_to_end((token, lineage))
@@ -52,16 +54,16 @@ class Clients:
 
     async def reader(self, token: str, *, source: str) -> AsyncClient:
         """source: the caller's address. Raises ProblemError or ClientError, as does `writer`."""
-        return self._try_get(token, None) or await self._log_in(token, source)
+        return self.try_get(token, None) or await self._log_in(token, source)
 
     async def writer(self, token: str, lineage: int, *, reader: AsyncClient) -> AsyncClient:
-        if client := self._try_get(token, lineage):
+        if client := self.try_get(token, lineage):
             return client
         # The nodes would refuse as well. This spares them a connection for each number that a caller makes up.
         epoch = (await reader.status()).epoch
         if epoch.is_open and epoch.lineage != lineage:
             raise restored(lineage)
-        return self._try_get(token, lineage) or self._keep(token, lineage, self._new(token, lineage))
+        return self.try_get(token, lineage) or self._keep(token, lineage, self._new(token, lineage))
 
     def forget(self, token: str) -> None:
         """The nodes no longer accept it."""
@@ -70,7 +72,7 @@ class Clients:
 
     def hold(self, client: AsyncClient) -> None:
         """Keeps it open until `release`."""
-        self._uses[client] += 1
+        self._uses[client] = self._uses.get(client, 0) + 1
 
     def release(self, client: AsyncClient) -> None:
         self._uses[client] -= 1
@@ -98,7 +100,7 @@ class Clients:
             async with asyncio.timeout(2 * self._limits.deadline_s), self._logins:
                 # Either may have changed while this one waited for its turn.
                 self._failed.check(source)
-                return self._try_get(token, None) or await self._try_token(token, source)
+                return self.try_get(token, None) or await self._try_token(token, source)
         except TimeoutError:
             raise problem("unavailable", "the nodes did not judge the token in time. Send the request again") from None
 
@@ -111,18 +113,20 @@ class Clients:
             if isinstance(error, Rejected):
                 self._failed.add(source)
             raise
-        if other := self._try_get(token, None):
+        if other := self.try_get(token, None):
             self._drop(client)
         return other or self._keep(token, None, client)
 
     def _new(self, token: str, lineage: int | None) -> AsyncClient:
-        return AsyncClient(
+        client = AsyncClient(
             self._addresses,
             deadline_s=self._limits.deadline_s,
             certificate=self._nodes_ca,
             token=token,
             lineage=lineage,
         )
+        client.transfer_creation.lane = GatheringLane
+        return client
 
     def _keep(self, token: str, lineage: int | None, client: AsyncClient) -> AsyncClient:
         self._clients[token, lineage] = client

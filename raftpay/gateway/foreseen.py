@@ -21,21 +21,26 @@ class Foreseen:
 
     def learn(self, client: AsyncClient, lineage: str, record: TransferRecord) -> None:
         """record: of a transfer that this client has just created."""
+        self._callers[client] = record.by
+        self._note(lineage, record.debit_account, record.credit_account, record.currency)
+
+    def _note(self, lineage: str, debit_account: str, credit_account: str, currency: str) -> None:
         if len(self._currencies) >= _ACCOUNTS_MAX:
             self._currencies.clear()
-        self._callers[client] = record.by
-        for account in (record.debit_account, record.credit_account):
-            self._currencies[lineage, account] = record.currency
+        self._currencies[lineage, debit_account] = self._currencies[lineage, credit_account] = currency
 
     def try_record(self, client: AsyncClient, lineage: str, sent: Transfer, timestamp: int) -> TransferRecord | None:
         """sent: what this client has just created."""
-        known = self._currencies.get
-        currency = sent.currency or known((lineage, sent.debit_account)) or known((lineage, sent.credit_account))
+        sides, known = (sent.debit_account, sent.credit_account), self._currencies.get
+        of_debit, of_credit = known((lineage, sides[0])), known((lineage, sides[1]))
+        currency = sent.currency or of_debit or of_credit
         # The ledger records no caller before the last node is upgraded.
         by = self._callers.get(client)
         if sent.flags or sent.amount is None or not currency or not by:
             return None
-        sides, metadata = (sent.debit_account, sent.credit_account), dict(sorted((sent.metadata or {}).items()))
+        if not (of_debit and of_credit):
+            self._note(lineage, *sides, currency)
+        metadata = dict(sorted(sent.metadata.items())) if sent.metadata else {}
         return TransferRecord(
             sent.id, *sides, sent.amount, currency, sent.code, sent.reference, 0, "", 0, timestamp, "", metadata, by
         )

@@ -20,6 +20,7 @@ from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.foreseen import Foreseen
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem, problem_of
+from raftpay.gateway.replies import reply_with
 from raftpay.gateway.routes import HEADERS, LINEAGE, Call, Route
 from raftpay.gateway.site import Site
 
@@ -70,36 +71,48 @@ class Gateway:
         await self._clients.close()
 
     async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        if self.options.nodes_ca is None:
+        clients, has_tokens = self._clients, self.options.nodes_ca is not None
+        if not has_tokens:
             door.check_local(request)
-        path = request.raw_path.partition("?")[0]
+        path, _, query = request.raw_path.partition("?")
         if not path.startswith("/v1/"):
             return self._site.reply(request.method, path)
         route, id_ = self._find(request.method, path)
-        token = "" if self.options.nodes_ca is None else door.token_of(request)
+        token = door.token_of(request) if has_tokens else ""
         is_write = route.method != "GET" and route.writes_ledger
         lineage = reading.lineage_of(request, self.options.lineage) if is_write else None
         try:
             # Before the body is read, so that strangers cannot fill the memory.
-            reader = await self._clients.reader(token, source=request.remote or "")
-            call = Call(
-                request, id_ and reading.check_id(id_, "id"), reader, self._feeds, self._doctors, self._foreseen
-            )
-            reply = await self._run(route, call, token, lineage)
+            known = clients.try_get(token, lineage)
+            client = known or await clients.reader(token, source=request.remote or "")
+            id_ = id_ and reading.check_id(id_, "id")
+            call = Call(request, id_, client, self._feeds, self._doctors, self._foreseen)
+            length = self._reserve(request, route) if "body" in route.types else 0
+            clients.hold(client)
+            try:
+                given = await self._read(request, route, length, has_query=bool(query))
+                if lineage is not None:
+                    call.headers[LINEAGE] = str(lineage)
+                    if known is None:
+                        call.client = await clients.writer(token, lineage, reader=client)
+                        clients.hold(call.client)
+                        clients.release(client)
+                reply = await route.handler(call, **given)
+            finally:
+                self._held_bytes -= length
+                clients.release(call.client)
         except ClientError as error:
             raise self._problem_of(error, token, lineage) from error
-        if isinstance(reply, web.StreamResponse):
+        if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
             return reply
-        return web.Response(
-            body=_encode(reply), status=call.status, headers={"Content-Type": route.gives, **HEADERS, **call.headers}
-        )
+        return reply_with(request, _encode(reply), call.status, {"Content-Type": route.gives, **call.headers})
 
     def _find(self, method: str, path: str) -> tuple[Route, str]:
         """By the path as it was sent, because an id may contain an encoded slash."""
         methods, id_ = self._routes.get(path) if "{" not in path else None, ""
         segments = path.split("/")
         if methods is None and len(segments) > 3 and segments[3]:
-            id_, segments[3] = unquote(segments[3]), "{id}"
+            id_, segments[3] = unquote(segments[3]) if "%" in path else segments[3], "{id}"
             methods = self._routes.get("/".join(segments))
         if methods is None:
             raise problem("not_found", f"there is no route {path[:200]!r}: see /docs. In an id, write a slash as %2F")
@@ -108,46 +121,27 @@ class Gateway:
             raise problem("method", f"found {method}, expected {allowed}", headers={"Allow": allowed})
         return methods[method], id_
 
-    async def _run(self, route: Route, call: Call, token: str, lineage: int | None) -> object:
-        length = self._reserve(call.request, route)
-        self._clients.hold(call.client)
-        try:
-            given = await self._read(call.request, route)
-            if lineage is not None:
-                reader, call.client = call.client, await self._clients.writer(token, lineage, reader=call.client)
-                self._clients.hold(call.client)
-                self._clients.release(reader)
-                call.headers[LINEAGE] = str(lineage)
-            return await route.handler(call, **given)
-        finally:
-            self._held_bytes -= length
-            self._clients.release(call.client)
-
-    def _bytes_max(self, route: Route) -> int:
-        return self.options.limits.bulk_bytes_max if route.is_bulk else self.options.limits.body_bytes_max
-
     def _reserve(self, request: web.BaseRequest, route: Route) -> int:
-        """Counts the body as held, and returns its bytes."""
-        if "body" not in route.types:
-            return 0
-        limits, length = self.options.limits, reading.length_of(request, route, self._bytes_max(route))
+        """Counts the body as held, and returns the most bytes that it can have."""
+        limits = self.options.limits
+        length = reading.length_of(request, route, limits.bulk_bytes_max if route.is_bulk else limits.body_bytes_max)
         # Small requests go on while large ones are turned away.
         if self._held_bytes + length > limits.held_bytes_max - (limits.bulk_bytes_max if route.is_bulk else 0):
             raise problem("unavailable", "the gateway is busy with other requests. Send the same request again")
         self._held_bytes += length
         return length
 
-    async def _read(self, request: web.BaseRequest, route: Route) -> dict[str, object]:
-        """The handler's arguments."""
+    async def _read(self, request: web.BaseRequest, route: Route, length: int, *, has_query: bool) -> dict[str, object]:
+        """The handler's arguments. length: the most that the body can have."""
         given: dict[str, object] = {}
         if "key" in route.types:
             given["key"] = reading.key_of(request)
         if "query" in route.types:
             given["query"] = reading.query_of(request, route.types["query"])
-        elif request.query_string:
+        elif has_query:
             reading.query_of(request, Asked)
         if "body" in route.types:
-            data = await reading.read_body(request, self._bytes_max(route), self.options.limits.body_s_max)
+            data = await reading.read_body(request, length, self.options.limits.body_s_max)
             given["body"] = data if route.decoder is None else reading.decode_body(data, route.decoder)
         return given
 

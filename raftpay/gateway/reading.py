@@ -17,8 +17,10 @@ _ID: Final = re.compile(rf"[!-~]{{1,{ID_LENGTH_MAX}}}")
 _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 _PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place>.*)`)?", re.DOTALL)
 _NAMED: Final = re.compile(r"(?:missing required|unknown) field `(.*)`", re.DOTALL)
+_KEY_END: Final = re.compile(rb'"\s*:')
 _AMOUNTS: Final = ("amount", "overdraft_limit", "balance_min", "balance_max")
 _SHOWN_LENGTH_MAX: Final = 200
+_SMALL_BYTES: Final = 512
 
 Query = TypeVar("Query", bound=msgspec.Struct)
 
@@ -143,13 +145,16 @@ def _once(pairs: list[tuple[str, Any]]) -> None:  # Any: not looked at
 
 
 _check_keys: Final = json.JSONDecoder(object_pairs_hook=_once).decode
+_decode_keys: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def decode_body(data: bytes, decoder: msgspec.json.Decoder[Any]) -> Any:  # Any: the route's type
     """The types admit no unknown fields, so they also limit the depth."""
     try:
         body = decoder.decode(data)
-        _check_keys(data.decode())
+        # No key stands twice if there are as many different ones as places where one may end.
+        if len(data) > _SMALL_BYTES or len(_KEY_END.findall(data)) != len(_decode_keys(data)):
+            _check_keys(data.decode())
     except msgspec.ValidationError as error:
         raise _malformed(error) from error
     except ValueError as error:

@@ -31,8 +31,7 @@ _WRITE_S_MAX: Final = 60.0
 Handler = Callable[..., Awaitable[object]]
 
 
-@dataclass(slots=True)
-class Call:
+class Call(msgspec.Struct):
     """One request that has passed the door.
 
     id: from the path. client: for a GET one that reads, otherwise one whose writes the nodes refuse after a loss.
@@ -46,13 +45,19 @@ class Call:
     doctors: Doctors
     foreseen: Foreseen
     status: int = 200
-    headers: dict[str, str] = field(default_factory=dict)
-    stream: web.StreamResponse = field(init=False)
+    headers: dict[str, str] = {}
+    _stream: web.StreamResponse | None = None
+
+    @property
+    def stream(self) -> web.StreamResponse:
+        """The reply that was begun."""
+        assert self._stream is not None
+        return self._stream
 
     async def begin(self, media_type: str) -> None:
         """Starts a reply that is sent in pieces."""
         # Otherwise nginx holds the pieces back.
-        self.stream = web.StreamResponse(headers={"Content-Type": media_type, "X-Accel-Buffering": "no", **HEADERS})
+        self._stream = web.StreamResponse(headers={"Content-Type": media_type, "X-Accel-Buffering": "no", **HEADERS})
         await self.stream.prepare(self.request)
 
     async def write(self, piece: bytes) -> None:

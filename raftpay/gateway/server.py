@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import logging
 import multiprocessing
 import os
@@ -167,6 +168,9 @@ def _work(options: Options, listener: socket.socket, tls: ssl.SSLContext | None,
 
     handler = BackgroundHandler(2)
     log_through(handler)
+    # By default the collector would go through the requests in progress after every few of them.
+    gc.freeze()
+    gc.set_threshold(20_000, 20, 20)
     with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(work())
     handler.wait_written()

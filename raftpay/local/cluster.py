@@ -500,7 +500,7 @@ class LocalCluster:
                     node.process.stdin.write(msgspec.json.encode(symptoms) + b"\n")
 
     def _command(self, name: str) -> list[str]:
-        run = [sys.executable, "-m", "raftpay_cli", "node", "run"]
+        run = [sys.executable, "-P", "-m", "raftpay_cli", "node", "run"]
         return [*run, "--config", str(self.config_path), "--name", name]
 
     def _node(self, name: str) -> _Node:

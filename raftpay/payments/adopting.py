@@ -7,17 +7,17 @@ same ids, so no line is paid twice even if a request of the old command is still
 import unicodedata
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from itertools import islice
-from typing import Final, NamedTuple
+from itertools import chain, islice
+from typing import Final, NamedTuple, cast
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError
 from raftpay.ledger import CreateTransferResult, Transfer, TransferRecord
 from raftpay.payments.derived import DerivedIds
 from raftpay.payments.earlier import SHOWN_MAX, words
+from raftpay.payments.formats.source import Source
 from raftpay.payments.ids import digest
 from raftpay.payments.lines import Batch
-from raftpay.payments.options import PayOptions
 from raftpay.payments.register import ASKED_AT_A_TIME, FILES, Register, Run, before_payments, moment
 from raftpay.payments.teller import question
 
@@ -67,11 +67,13 @@ def key_of(name: str) -> str:
 
 
 class Adoption:
-    """The old release's view of one file. has_ids: it has an id column, where that release allowed empty fields."""
+    """The old release's view of one file."""
 
-    def __init__(self, options: PayOptions, client: AsyncClient, register: Register, *, has_ids: bool) -> None:
-        self._options, self._client, self._register, self._has_ids = options, client, register, has_ids
-        name = options.run_name.encode(errors="backslashreplace").decode()
+    def __init__(self, source: Source, client: AsyncClient, register: Register) -> None:
+        self._options, self._client, self._register = source.options, client, register
+        # The old release allowed empty fields in an id column.
+        self._has_ids, self._line_count = source.has_ids, source.lines
+        name = source.options.run_name.encode(errors="backslashreplace").decode()
         # The file may come from a Mac, which writes an umlaut as two characters.
         self._names = list(
             dict.fromkeys([name, unicodedata.normalize("NFC", name), unicodedata.normalize("NFD", name)])
@@ -96,8 +98,8 @@ class Adoption:
     async def find(self, read: Read) -> Trace | None:
         """What the old release did with the file; None if it paid none of its lines."""
         for name in self._names:
-            ids = DerivedIds(name)
-            events = (event for batch in read() for event in batch.events if isinstance(event, Transfer))
+            ids = DerivedIds(name, self._line_count)
+            events = cast("Iterator[Transfer]", chain.from_iterable(batch.events for batch in read()))
             derived = map(ids.id_of, (each for each in events if not each.id) if self._has_ids else events)
             while some := list(islice(derived, ASKED_AT_A_TIME)):
                 with before_payments():
@@ -180,7 +182,7 @@ class Adoption:
             yield some, found
 
     def _lines(self, read: Read, name: str) -> Iterator[_Line]:
-        ids = DerivedIds(name)
+        ids = DerivedIds(name, self._line_count)
         for batch in read():
             for number, payment in zip(batch.lines, batch.events, strict=True):
                 assert isinstance(payment, Transfer)

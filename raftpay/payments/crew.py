@@ -117,7 +117,7 @@ def launch_worker(link: socket.socket) -> subprocess.Popen[bytes]:
     """Start a worker process, which answers on its end of the link."""
     # Its own process group: Ctrl-C at the terminal is for the parent, which stops cleanly.
     return subprocess.Popen(
-        [sys.executable, "-m", "raftpay.payments.worker"],
+        [sys.executable, "-P", "-m", "raftpay.payments.worker"],
         stdin=link.fileno(),
         stdout=subprocess.DEVNULL,
         process_group=0,

@@ -15,8 +15,8 @@ import msgspec
 from raftpay.ledger import Transfer, TransferRecord
 
 _ID_BYTES: Final = 16
+_LINES_AT_FIRST_MAX: Final = 1 << 22
 _PERSON: Final = b"raftpay pay id 1"
-_SLOTS_AT_FIRST: Final = 256
 # RFC 9562: the digit that holds a UUID's variant, by the digit of the hash in its place.
 _VARIANT: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 
@@ -40,54 +40,44 @@ def content_of(payment: Transfer | TransferRecord) -> bytes:
 
 
 class DerivedIds:
-    """Gives ids to the lines of one file, in their order."""
+    """Gives ids to the lines of one file, in their order. lines: about how many there are, if that is known."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, lines: int = 0) -> None:
         self._of_name = blake2b(_encode(name), digest_size=_ID_BYTES, person=_PERSON)
-        # By the first digit of the hash. A single table would need half as much again while it grows.
-        self._seen = {digit: _Repetitions() for digit in _VARIANT}
+        # 64 bits of the hash of each line, by open addressing. A set takes five times the memory.
+        self._seen = array("Q")
+        self._room = 0
+        self._make_room(min(lines, _LINES_AT_FIRST_MAX) + 1)
+        # Those seen more than once: how often beyond the first.
+        self._again: dict[int, int] = {}
 
     def id_of(self, payment: Transfer) -> str:
         """The id of the next line that has none."""
         of_line = self._of_name.copy()
         of_line.update(content_of(payment))
         digits = of_line.hexdigest()
-        if repetition := self._seen[digits[0]].count(int(digits[:16], 16)):
+        if not self._is_new(key := int(digits[:16], 16) or 1):
+            self._again[key] = repetition = self._again.get(key, 0) + 1
             of_line.update(_encode(repetition))
             digits = of_line.hexdigest()
+        elif not self._room:
+            self._make_room(len(self._seen))
         return f"{digits[:8]}-{digits[8:12]}-8{digits[13:16]}-{_VARIANT[digits[16]]}{digits[17:20]}-{digits[20:]}"
 
+    def _is_new(self, key: int) -> bool:
+        """Adds the key. 0 is an empty slot."""
+        seen = self._seen
+        slot = key % len(seen)
+        while found := seen[slot]:
+            if found == key:
+                return False
+            slot -= 1  # A negative index counts from the end.
+        seen[slot] = key
+        self._room -= 1
+        return True
 
-class _Repetitions:
-    """Counts how often each 64-bit key was seen, in 12 to 24 bytes a key. A set takes five times that."""
-
-    def __init__(self) -> None:
-        # Open addressing; 0 is an empty slot, and at most two thirds are taken.
-        self._slots = array("Q", bytes(8 * _SLOTS_AT_FIRST))
-        self._taken = 0
-        # Keys seen more than once: how often beyond the first.
-        self._again: dict[int, int] = {}
-
-    def count(self, key: int) -> int:
-        """How often the key was given before this time."""
-        key = key or 1
-        slot = key & (len(self._slots) - 1)
-        if self._slots[slot]:
-            slot = self._slot_of(key)
-        if self._slots[slot]:
-            self._again[key] = repetition = self._again.get(key, 0) + 1
-            return repetition
-        self._slots[slot] = key
-        self._taken += 1
-        if self._taken * 3 > len(self._slots) * 2:
-            old, self._slots = self._slots, array("Q", bytes(16 * len(self._slots)))
-            for each in filter(None, old):
-                self._slots[self._slot_of(each)] = each
-        return 0
-
-    def _slot_of(self, key: int) -> int:
-        slots, mask = self._slots, len(self._slots) - 1
-        slot = key & mask
-        while slots[slot] and slots[slot] != key:
-            slot = (slot + 1) & mask
-        return slot
+    def _make_room(self, keys: int) -> None:
+        """For so many in all, in two thirds of the slots."""
+        old, self._seen, self._room = self._seen, array("Q", [0]) * (keys * 3 // 2 + 1), keys
+        for key in filter(None, old):
+            self._is_new(key)

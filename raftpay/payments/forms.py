@@ -6,8 +6,9 @@ account exist, is there money) are up to the ledger.
 """
 
 import re
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
@@ -150,8 +151,8 @@ class Form(Protocol):
         """What a result other than created and exists means for a line, and what to do."""
         ...
 
-    def worth(self, event: Transfer | Account) -> tuple[str, int]:
-        """The currency of an event and the minor units that it moves."""
+    def worth(self, events: Sequence[Transfer | Account]) -> int:
+        """The minor units that they move."""
         ...
 
 
@@ -199,17 +200,20 @@ class PaymentForm:
         reference = fields.get("reference", "")
         if len(reference) > REFERENCE_LENGTH_MAX:
             check_reference(reference, invalid.REFERENCE_INVALID)
+        metadata = None if _PAYMENT_COLUMNS.issuperset(fields) else _metadata(fields, invalid.METADATA_INVALID)
         payment = Transfer(
-            id=payment_id,
-            debit_account=debit_account,
-            credit_account=credit_account,
-            amount=amount,
-            code=code,
-            flags=flags,
-            reference=reference,
-            currency=currency,
-            timeout_s=timeout_s,
-            metadata=None if fields.keys() <= _PAYMENT_COLUMNS else _metadata(fields, invalid.METADATA_INVALID),
+            payment_id,
+            debit_account,
+            credit_account,
+            amount,
+            code,
+            flags,
+            reference,
+            currency,
+            "",
+            timeout_s,
+            0,
+            metadata,
         )
         if given_id is None:
             self.made_ids += 1
@@ -231,9 +235,8 @@ class PaymentForm:
             return Why(result.wire_name, result.iso_reason, _PAID_OTHERWISE)
         return Why(result.wire_name, result.iso_reason, result.sentence)
 
-    def worth(self, event: Transfer | Account) -> tuple[str, int]:
-        assert isinstance(event, Transfer)
-        return event.currency, event.amount or 0
+    def worth(self, events: Sequence[Transfer | Account]) -> int:
+        return sum(filter(None, map(attrgetter("amount"), events)))
 
 
 _PAYMENT_COLUMNS: Final = frozenset((*PaymentForm("").required, *PaymentForm("").optional))
@@ -278,8 +281,8 @@ class AccountForm:
         result = _ACCOUNT_RESULTS[number]
         return Why(result.wire_name, result.iso_reason, result.sentence)
 
-    def worth(self, event: Transfer | Account) -> tuple[str, int]:
-        return event.currency, 0
+    def worth(self, events: Sequence[Transfer | Account]) -> int:
+        return 0
 
 
 def check_id(column: str, found: str, result: Result) -> None:

@@ -181,7 +181,7 @@ class _Payments:
     def _use_register(self, content: str) -> None:
         source, as_bytes = self._given, "" if self._original else self._given.copy.content
         self._register = Register(self._client, content=content, name=source.name, as_bytes=as_bytes)
-        self._adoption = Adoption(self._options, self._client, self._register, has_ids=source.has_ids)
+        self._adoption = Adoption(source, self._client, self._register)
 
     async def open(self) -> Opened:
         opened: Opened | None = None
@@ -432,7 +432,7 @@ class _Payments:
 
     async def _lines(self, run: Run) -> Checked:
         name = self._adoption.name_of(run)
-        make_id = None if name is None else DerivedIds(name).id_of
+        make_id = None if name is None else DerivedIds(name, self._source.lines).id_of
         self._fingerprint, shift = Fingerprint(), self._source.shift
         numbers = self._original.numbers() if self._original else None
         number = (lambda _: next(numbers)) if numbers else shift.__add__

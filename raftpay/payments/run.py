@@ -10,15 +10,17 @@ import subprocess
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from operator import attrgetter
 from types import FrameType
 from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, ConfigError, OutcomeUnknown
-from raftpay.ledger import Transfer, TransferFlag
+from raftpay.ledger import TransferFlag
 from raftpay.payments.crew import TROUBLE_TOLD_EVERY_S, Crew, CrewOptions, Ending
 from raftpay.payments.formats import source_of
 from raftpay.payments.formats.source import Source
+from raftpay.payments.forms import PaymentForm
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.iso20022 import status
 from raftpay.payments.iso20022.source import MessageSource
@@ -31,6 +33,7 @@ from raftpay.payments.summary import Acknowledgement, Summary
 from raftpay.payments.teller import MESSAGE, Start
 
 _PENDING: Final = int(TransferFlag.PENDING)
+_flags_of: Final = attrgetter("flags")
 
 
 def check_file(options: PayOptions) -> Summary:
@@ -333,7 +336,9 @@ class PayRun:
             rejections = sorted([*rejections, *refused])
         summary.count_totals(form, paid)
         summary.count_rejections(rejections)
-        summary.has_pending |= any(isinstance(event, Transfer) and event.flags & _PENDING for event in paid)
+        summary.has_pending |= isinstance(form, PaymentForm) and any(
+            flags & _PENDING for flags in {*map(_flags_of, paid)}
+        )
         if self._message is not None:
             self._message.note(batch.lines, results)
         summary.longest_gap_s = max(summary.longest_gap_s, now - self._answered_at)

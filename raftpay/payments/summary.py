@@ -1,8 +1,10 @@
 """What became of a file, counted as the answers arrive."""
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +15,7 @@ from raftpay.payments.lines import Batch, Rejection
 # Rejections kept in a summary; the report has all of them.
 FIRST_REJECTIONS_MAX: Final = 20
 FIRST_EVENTS_MAX: Final = 5
+_currency_of: Final = attrgetter("currency")
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,11 +113,8 @@ class Summary:
         if room > 0:
             self.first_rejections.extend(rejections[:room])
 
-    def count_totals(self, form: Form, events: Iterable[Transfer | Account]) -> None:
-        for event in events:
-            currency, amount_minor = form.worth(event)
-            paid = self.totals.get(currency)
-            if paid is None:
-                paid = self.totals[currency] = CurrencyTotal()
-            paid.lines += 1
-            paid.amount_minor += amount_minor
+    def count_totals(self, form: Form, events: Sequence[Transfer | Account]) -> None:
+        for currency, group in groupby(sorted(events, key=_currency_of), _currency_of):
+            paid, own = self.totals.setdefault(currency, CurrencyTotal()), list(group)
+            paid.lines += len(own)
+            paid.amount_minor += form.worth(own)

@@ -25,6 +25,7 @@ MESSAGE: Final = "message"
 _CREATED: Final = int(CreateTransferResult.CREATED)
 _EXISTS: Final = int(CreateTransferResult.EXISTS)
 _DEAD: Final = (int(CreateTransferResult.ID_ALREADY_FAILED), int(CreateTransferResult.PENDING_TRANSFER_EXPIRED))
+_EXISTS_OTHERWISE: Final = {int(one) for one in CreateTransferResult if one.wire_name.startswith("exists_with")}
 _UNUSED: Final = int(CreateTransferResult.AMOUNT_INVALID)
 
 
@@ -84,7 +85,7 @@ class Teller:
         """Follow up the first answers until each payment has its result and its id."""
         numbers, ids = [_CREATED] * len(payments), [payment.id for payment in payments]
         # What to send next, by the payment's place; a `question` where only the state is asked.
-        open_ = dict(enumerate(payments))
+        open_ = {} if answers == numbers else dict(enumerate(payments))
         asked: set[int] = set()
         while open_:
             await self._look_again(list(open_.values()), answers, deadline_s)
@@ -123,7 +124,7 @@ class Teller:
 
     def _is_doubtful(self, sent: Transfer, number: int) -> bool:
         if number != _EXISTS:
-            return CreateTransferResult(number).wire_name.startswith("exists_with")
+            return number in _EXISTS_OTHERWISE
         return bool(self._since or sent.flags & TransferFlag.PENDING)
 
     def _second_look(self, record: TransferRecord, number: int) -> int:

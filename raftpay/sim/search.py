@@ -107,7 +107,7 @@ def soak(like: Plan, *, seconds: float, jobs: int, told: Callable[[str], None]) 
     children = []
     for place in range(jobs):
         command = [
-            *(sys.executable, "-m", "raftpay.sim.search", str(like.seed + place), str(jobs), str(seconds)),
+            *(sys.executable, "-P", "-m", "raftpay.sim.search", str(like.seed + place), str(jobs), str(seconds)),
             msgspec.json.encode(like).decode(),
         ]
         children.append(subprocess.Popen(command, stdout=subprocess.PIPE))

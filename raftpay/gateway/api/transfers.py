@@ -124,7 +124,7 @@ def _event(id_: str, body: NewTransfer | NewHold, flags: int = 0, timeout_s: int
         body.credit_account,
         int(body.amount),
         int(body.code),
-        flags | bits_of(TransferFlag, body.flags),
+        flags | bits_of(TransferFlag, body.flags) if body.flags else flags,
         body.reference,
         body.currency or "",
         timeout_s=timeout_s,
@@ -134,9 +134,11 @@ def _event(id_: str, body: NewTransfer | NewHold, flags: int = 0, timeout_s: int
 
 async def _make(call: Call, transfer: Transfer) -> TransferView:
     client, lineage = call.client, call.headers[LINEAGE]
-    outcome = await client.create_transfer(transfer)
-    judge(call, outcome)
-    is_new = outcome.result is CreateTransferResult.CREATED
+    outcome = (await client.create_transfers([transfer]))[0]
+    if is_new := outcome.result is CreateTransferResult.CREATED:
+        call.status = 201
+    else:
+        judge(call, outcome)
     record = call.foreseen.try_record(client, lineage, transfer, outcome.timestamp) if is_new else None
     if record is None:
         record = await read_back(client.lookup_transfers([transfer.id]))
