@@ -18,6 +18,8 @@ from functools import partial
 from itertools import islice
 from typing import Final, TypeVar
 
+import numpy as np
+
 from raftpay.archive.chain import Manifest
 from raftpay.archive.columns import SegmentColumns
 from raftpay.archive.keys import Bounds, Hasher, Kind, Packed, places_within, widest
@@ -33,8 +35,9 @@ from raftpay.storage.files import finish, temporary_name
 from raftpay.storage.overlay import file_in_memory
 
 # The work of a slice, a few milliseconds: keys asked of the filters, and keys looked up in the trees.
-_SIFTED_PER_SLICE: Final = 2048
+_SIFTED_PER_SLICE: Final = 4096
 _FOUND_PER_SLICE: Final = 128
+_SORTED_MIN: Final = 512
 _PIECE_STEPS: Final = 8
 # Merges keep up with sealing if each entry pays for being written and read back at this many levels.
 _LEVELS: Final = 8
@@ -94,6 +97,10 @@ class Index:
         if not places:
             return []
         prints = self.hasher.of(Kind.ID, packed)
+        if len(places) >= _SORTED_MIN:
+            # In the order of the filters, so that neighbours share a read.
+            unsorted = np.asarray(places)
+            places = array("q", unsorted[np.asarray(prints)[unsorted].argsort()].tobytes())
 
         def sift(some: "array[int]", run: Run) -> "array[int]":
             return run.sift(prints, places_within(packed, some, run.head.bounds))

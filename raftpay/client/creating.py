@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from operator import itemgetter
-from typing import Any, ClassVar, Final, Generic
+from typing import Any, Final, Generic
 
 from raftpay.client.answers import TRANSFER_RESULTS, Outcomes, ResultKind, ResultTable
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
@@ -33,8 +33,6 @@ class Creation(Generic[Event, ResultKind]):
     """
 
     lane: type[EventLane] = EventLane
-    # Any: differs between the kinds.
-    _encode: ClassVar[Callable[[EventKind[Any, Any], Sequence[Any]], list[EventBatch]]] = staticmethod(encode_events)
 
     def __init__(
         self,
@@ -54,7 +52,7 @@ class Creation(Generic[Event, ResultKind]):
         call: Call | None = None
         try:
             self._lane = lane = self._open_lane(self)
-            batches = type(self)._encode(self.kind, events)
+            batches = self._encode(events)
             deadline_s = check_deadline(deadline_s)
             if len(batches) == 1:
                 call = lane.send(batches[0], deadline_s)
@@ -83,6 +81,9 @@ class Creation(Generic[Event, ResultKind]):
                 self.doubt(events)
                 raise
         return outcomes
+
+    def _encode(self, events: Sequence[Event]) -> list[EventBatch]:
+        return encode_events(self.kind, events)
 
     def _outcomes(self, answers: Sequence[Answer]) -> Outcomes[ResultKind]:
         return Outcomes(self.kind.results, [*map(_without_receipts, answers)])

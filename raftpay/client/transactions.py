@@ -95,8 +95,7 @@ class TransactionLane(EventLane):
 class TransactionCreation(Creation[Transaction, CreateTransferResult]):
     lane = TransactionLane
 
-    @staticmethod
-    def _encode(_kind: object, events: Sequence[Transaction]) -> list[EventBatch]:
+    def _encode(self, events: Sequence[Transaction]) -> list[EventBatch]:
         events = listed(events, "transactions", Transaction)
         for index, event in enumerate(events):
             if type(event) is not Transaction:

@@ -47,6 +47,9 @@ cdef enum:
     FILTER_BITS_PER_KEY = 8
     # How many fingerprints ahead the filter is loaded.
     AHEAD = 16
+    # Copying this much takes less time than another system call.
+    GAP_BYTES_MAX = 6144
+    SPAN_BYTES_MAX = 32768
 
 cdef uint64 ODD = 0x9E3779B97F4A7C15
 cdef array _PLACES = array("q"), _PRINTS = array("Q")
@@ -291,6 +294,30 @@ def sift(array prints not None, array places not None, tuple described not None,
     return found[:passed]
 
 
+cdef bint _gather_cached(
+    int descriptor, const int64 *offset, Py_ssize_t count, Py_ssize_t size, char *to, char *is_read, bint is_all_tried
+) noexcept nogil:
+    """Returns whether all were in the kernel's cache. Pieces that lie close together share a read."""
+    cdef char[SPAN_BYTES_MAX] span
+    cdef Py_ssize_t place, first = 0, end
+    cdef bint is_whole = True, is_cached
+    while first < count and (is_whole or is_all_tried):
+        end = first + 1
+        while end < count and 0 <= offset[end] - offset[end - 1] <= GAP_BYTES_MAX:
+            if offset[end] + size - offset[first] > SPAN_BYTES_MAX:
+                break
+            end += 1
+        if end == first + 1:
+            is_cached = read_cached(descriptor, to + first * size, size, offset[first])
+        else:
+            is_cached = read_cached(descriptor, span, offset[end - 1] + size - offset[first], offset[first])
+            for place in range(first, end if is_cached else first):
+                memcpy(to + place * size, span + (offset[place] - offset[first]), size)
+        memset(is_read + first, is_cached, end - first)
+        is_whole, first = is_whole and is_cached, end
+    return is_whole
+
+
 def gather(int descriptor, array offsets not None, Py_ssize_t size, bint may_wait):
     """So many bytes of the file from each offset; None if one of them cannot be read, or not without waiting."""
     cdef const int64 *offset = _cells(offsets)
@@ -301,14 +328,10 @@ def gather(int descriptor, array offsets not None, Py_ssize_t size, bint may_wai
     cdef char *is_read = PyByteArray_AS_STRING(memory)
     cdef bint is_whole = True
     if not may_wait:
-        for place in range(count):
-            if not read_cached(descriptor, to + place * size, size, offset[place]):
-                return None
-        return data
+        return data if _gather_cached(descriptor, offset, count, size, to, is_read, False) else None
     with nogil:
         # An attempt that fails makes the kernel begin to read, so the disk works on all of them at once.
-        for place in range(count):
-            is_read[place] = read_cached(descriptor, to + place * size, size, offset[place])
+        _gather_cached(descriptor, offset, count, size, to, is_read, True)
         for place in range(count):
             if is_whole and not is_read[place]:
                 is_whole = read_waiting(descriptor, to + place * size, size, offset[place])

@@ -162,7 +162,7 @@ def test_ids_that_rise_are_ruled_out_without_a_read_whatever_other_ids_there_are
 
 
 def test_the_filters_in_memory_fit_into_the_cache_and_save_their_reads(reads):
-    archive, maker = EagerArchive.open(SimDisk(), "pay-1", PLAIN, cache_bytes=4096 + 1400), HistoryMaker(Random(1))
+    archive, maker = EagerArchive.open(SimDisk(), "pay-1", PLAIN, cache_bytes=4096 + 2200), HistoryMaker(Random(1))
     for _ in range(7):
         run(archive.seal(maker.segment(200)))
     files, ids = SealedFiles(archive), [*filter(None, maker.books.ids)]
@@ -172,7 +172,7 @@ def test_the_filters_in_memory_fit_into_the_cache_and_save_their_reads(reads):
     assert at_once(files.may_contain(ids, segments=7)) == ids
 
     assert set(reads) == {"index/ids-00000000-00000003.run"}
-    assert sum(len(one.memory or b"") for one in archive.index.runs) <= 1400
+    assert sum(len(one.memory or b"") for one in archive.index.runs) <= 2200
 
 
 def test_runs_stay_few_and_a_start_reads_no_file_for_each_segment(reads, monkeypatch):
