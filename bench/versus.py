@@ -18,24 +18,29 @@ from typing import Final
 
 HERE: Final = Path(__file__).resolve().parents[1]
 RATIO_MIN: Final = 0.95
+# Machines drift within seconds, so turns are short. One of bulk must still seal some segments.
+TURN_S: Final = 0.25
+BULK_TURN_S: Final = 1.5
 # Uses only what bench/ has had since ca7468e. A turn ends when the nodes have done what it left, such as sealing.
 _SIDE: Final = """
 import contextlib, io, json, pathlib, sys, time
-from bench.__main__ import BESIDE, WORKS, loaded_cluster, measure_work
+from bench.__main__ import BESIDE, WORKS, Schedule, loaded_cluster, measure_work
 from raftpay import native
+
+sys.modules[Schedule.__module__].WARM_UP_S = 0.05
 
 def used_s():
     return sum(cluster.wait_answer(name).usage.processor_s for name in cluster.names)
 
 with loaded_cluster(pathlib.Path(sys.argv[1], "cluster")) as cluster:
     print(json.dumps([native.IS_COMPILED, [*WORKS, *BESIDE]]), flush=True)
-    for name in sys.stdin:
+    for name, seconds in map(str.split, sys.stdin):
         with contextlib.redirect_stdout(io.StringIO()):
-            figures = measure_work(name.strip(), {"": cluster}, float(sys.argv[2]))
+            figures = measure_work(name, {"": cluster}, float(seconds))
         before_s = -1.0
-        while (now_s := used_s()) - before_s > 0.02:
+        while (now_s := used_s()) - before_s > 0.012:
             before_s = now_s
-            time.sleep(0.1)
+            time.sleep(0.05)
         print(json.dumps({row: found["transfers_per_s"] for row, found in figures.items()}), flush=True)
 """
 
@@ -55,32 +60,34 @@ class Side:
     def _reply(self) -> str:
         return self._replies.readline() or sys.exit("a bench has failed: see its error above")
 
-    def turn(self, work: str) -> None:
-        print(work, file=self._requests, flush=True)
+    def turn(self, work: str, seconds: float) -> None:
+        print(work, seconds, file=self._requests, flush=True)
         for row, rate in json.loads(self._reply()).items():
             self.rates.setdefault(row, []).append(rate)
 
 
 @contextmanager
-def side_of(source: Path, seconds: float) -> Iterator[Side]:
+def side_of(source: Path) -> Iterator[Side]:
     environment = {**os.environ, "PYTHONPATH": f"{source}{os.pathsep}{source / 'cli'}", "PYTHONSAFEPATH": "1"}
     with tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=Path.cwd()) as folder:
-        command, pipe = [sys.executable, "-c", _SIDE, folder, str(seconds)], subprocess.PIPE
+        command, pipe = [sys.executable, "-c", _SIDE, folder], subprocess.PIPE
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=environment, text=True) as process:
             yield Side(source, process)
 
 
-def compare(ours: Side, theirs: Side, work: str, rounds: int) -> bool:
+def compare(ours: Side, theirs: Side, work: str, seconds: float) -> bool:
     """Prints the rows of this work. Returns whether they are fast enough."""
     ours.rates, theirs.rates, is_kept = {}, {}, True
-    for number in range(rounds):
+    turn_s = BULK_TURN_S if "bulk" in work else TURN_S
+    for number in range(max(2, round(seconds / turn_s))):
         for side in (ours, theirs)[:: -1 if number % 2 else 1]:
-            side.turn(work)
+            side.turn(work, turn_s)
     for row, rates in ours.rates.items():
         new, old = statistics.mean(rates), statistics.mean(theirs.rates[row])
-        turns = [one / other for one, other in zip(rates, theirs.rates[row], strict=True)]
-        spread, verdict = f"{min(turns):.2f}-{max(turns):.2f}", "" if new >= RATIO_MIN * old else "  short"
-        print(f"{row:<32}{new:>12,.0f}{old:>12,.0f}{new / old:>8.2f}{spread:>14}{verdict}", flush=True)
+        differences = [one - other for one, other in zip(rates, theirs.rates[row], strict=True)]
+        error = statistics.stdev(differences) / len(rates) ** 0.5 / old
+        verdict = "" if new >= RATIO_MIN * old else "  short"
+        print(f"{row:<32}{new:>12,.0f}{old:>12,.0f}{new / old:>8.2f}{error:>16.2f}{verdict}", flush=True)
         is_kept &= not verdict
     return is_kept
 
@@ -89,17 +96,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.versus", description=__doc__)
     parser.add_argument("path", type=Path, help="the source of the other release")
     parser.add_argument("work", nargs="*", help="which rows (all that both have)")
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each turn (2)")
-    parser.add_argument("--rounds", type=int, default=6, help="turns of each row (6)")
+    parser.add_argument("--seconds", type=float, default=15.0, help="of all turns of a row, on each side (15)")
     given = parser.parse_args()
     if not (given.path / "bench").is_dir():
         parser.error(f"{given.path}: expected the folder of another release's source, with bench/ in it")
-    with side_of(HERE, given.seconds) as ours, side_of(given.path.resolve(), given.seconds) as theirs:
+    with side_of(HERE) as ours, side_of(given.path.resolve()) as theirs:
         shared = [work for work in ours.works if work in theirs.works]
         if unknown := sorted(set(given.work) - set(shared)):
             parser.error(f"unknown work {', '.join(unknown)}: expected some of {', '.join(shared)}")
-        print(f"{'transfers/s':<32}{'this':>12}{'other':>12}{'ratio':>8}{'of the turns':>14}")
-        verdicts = [compare(ours, theirs, work, given.rounds) for work in given.work or shared]
+        print(f"{'transfers/s':<32}{'this':>12}{'other':>12}{'ratio':>8}{'standard error':>16}")
+        verdicts = [compare(ours, theirs, work, given.seconds) for work in given.work or shared]
     return int(not all(verdicts))
 
 

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, Self, TypedDict, Unpack, cast
+from typing import Final, Self, TypedDict, Unpack, cast
 
 import msgspec
 
@@ -34,13 +34,12 @@ from raftpay.client.connection import Connections
 from raftpay.client.creating import Creation, add_reasons, check_known
 from raftpay.client.doubts import Doubts
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
-from raftpay.client.lanes import EventLane
 from raftpay.client.ledgers import KnownLedger
 from raftpay.client.lookups import LOOKUP_LANES_MAX, SHARED_BYTES_MAX, LookupLane
 from raftpay.client.paging import async_items_of
 from raftpay.client.routing import Effort, Router
 from raftpay.client.session import Session
-from raftpay.client.transactions import TRANSACTION_EVENTS, TransactionCreation, TransactionOutcome, TransactionOutcomes
+from raftpay.client.transactions import TransactionCreation, TransactionOutcome, TransactionOutcomes
 from raftpay.errors import ConfigError, ProtocolError, Rejected
 from raftpay.indicators import Samples
 from raftpay.ledger import (
@@ -175,11 +174,12 @@ class AsyncClient:
         self._secure = None if certificate is None else partial(call_any_node, certificate, token)
         if self._secure is not None:
             self._secure()
+        shared = self._open_session, self._deadline_s
         refusals = partial(self._look_up, Operations.lookup_refusals, read="linearizable")
         # The blocking twin uses it, too.
-        self.account_creation: Final = Creation(ACCOUNT_EVENTS, self._open_lane)
-        self.transfer_creation: Final = Creation(TRANSFER_EVENTS, self._open_lane, partial(add_reasons, refusals))
-        self.transaction_creation: Final = TransactionCreation(TRANSACTION_EVENTS, self._open_lane)
+        self.account_creation: Final = Creation(ACCOUNT_EVENTS, *shared)
+        self.transfer_creation: Final = Creation(TRANSFER_EVENTS, *shared, partial(add_reasons, refusals))
+        self.transaction_creation: Final = TransactionCreation(*shared)
         # Acts (method and parameters) that were sent and may have happened.
         self._doubts: Final = Doubts()
         # Created by the first call, which also ties the client to its event loop.
@@ -208,7 +208,7 @@ class AsyncClient:
         More than 8,190 are sent in several requests, which keep their order.
         sent_before: as for create_transfers.
         """
-        return await self.account_creation.create(accounts, self._deadline(deadline_s), sent_before=sent_before)
+        return await self.account_creation.create(accounts, deadline_s, sent_before=sent_before)
 
     async def create_transfers(
         self, transfers: Sequence[Transfer], *, deadline_s: float | None = None, sent_before: bool = False
@@ -221,7 +221,7 @@ class AsyncClient:
         sent_before: pass True if another process or an earlier run may have sent some of these ids, as when a task
             is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected.
         """
-        return await self.transfer_creation.create(transfers, self._deadline(deadline_s), sent_before=sent_before)
+        return await self.transfer_creation.create(transfers, deadline_s, sent_before=sent_before)
 
     async def create_account(
         self, account: Account, *, deadline_s: float | None = None, sent_before: bool = False
@@ -242,7 +242,7 @@ class AsyncClient:
 
         sent_before: as for create_transfers.
         """
-        creation, deadline_s = self.transaction_creation, self._deadline(deadline_s)
+        creation = self.transaction_creation
         return cast(TransactionOutcomes, await creation.create(transactions, deadline_s, sent_before=sent_before))
 
     async def create_transaction(
@@ -496,9 +496,6 @@ class AsyncClient:
             await session.close()
         else:
             session.finalizer()
-
-    def _open_lane(self, creation: Creation[Any, Any]) -> EventLane:  # Any: differs between the kinds of events
-        return self._open_session().lanes[creation.kind.name]
 
     def _deadline(self, deadline_s: float | None) -> float:
         return self._deadline_s if deadline_s is None else deadline_s

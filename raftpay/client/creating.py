@@ -8,8 +8,8 @@ open.
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
-from operator import itemgetter
-from typing import Any, Final, Generic
+from functools import partial
+from typing import TYPE_CHECKING, Final, Generic
 
 from raftpay.client.answers import TRANSFER_RESULTS, Outcomes, ResultKind, ResultTable
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
@@ -19,15 +19,17 @@ from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnkn
 from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
 from raftpay.ledger.results import STATE
 
+if TYPE_CHECKING:
+    from raftpay.client.session import Session
+
 # What remains of a deadline that expires between two parts of a long list.
 MOMENT_S: Final = 0.001
-_without_receipts: Final = itemgetter(0, 1)
 
 
 class Creation(Generic[Event, ResultKind]):
     """Creates events of one kind for one client.
 
-    open_lane: returns the lane that carries them; raises Rejected if the client cannot be used.
+    open_session: raises Rejected if the client cannot be used. deadline_s: of calls that have none of their own.
     explain: adds to outcomes that have refusals, within so many seconds.
     doubts: events that were sent and may have happened.
     """
@@ -37,23 +39,26 @@ class Creation(Generic[Event, ResultKind]):
     def __init__(
         self,
         kind: EventKind[Event, ResultKind],
-        open_lane: Callable[["Creation[Any, Any]"], EventLane],  # Any: differs between the kinds
+        open_session: Callable[[], "Session"],
+        deadline_s: float,
         explain: Callable[[Outcomes[ResultKind], Sequence[Event], float], Awaitable[None]] | None = None,
     ) -> None:
         self.kind = kind
         self.doubts: Final = Doubts()
-        self._open_lane, self._explain = open_lane, explain
+        self._open_session, self._deadline_s, self._explain = open_session, deadline_s, explain
         self._lane: EventLane | None = None
+        self._encode: Callable[[Sequence[Event]], list[EventBatch]] = partial(encode_events, kind)
+        self._outcomes: Callable[[Sequence[Answer]], Outcomes[ResultKind]] = partial(Outcomes, kind.results)
 
     async def create(
-        self, events: Sequence[Event], deadline_s: float, *, sent_before: bool = False
+        self, events: Sequence[Event], deadline_s: float | None, *, sent_before: bool = False
     ) -> Outcomes[ResultKind]:
         """Return an Outcome for each event. Raises ClientError; sent_before: as for AsyncClient.create_transfers."""
         call: Call | None = None
         try:
-            self._lane = lane = self._open_lane(self)
+            self._lane = lane = self._open_session().lanes[self.kind.name]
             batches = self._encode(events)
-            deadline_s = check_deadline(deadline_s)
+            deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
             if len(batches) == 1:
                 call = lane.send(batches[0], deadline_s)
                 ends_s, answers = call.ends_s, [await lane.finish(call)]
@@ -81,12 +86,6 @@ class Creation(Generic[Event, ResultKind]):
                 self.doubt(events)
                 raise
         return outcomes
-
-    def _encode(self, events: Sequence[Event]) -> list[EventBatch]:
-        return encode_events(self.kind, events)
-
-    def _outcomes(self, answers: Sequence[Answer]) -> Outcomes[ResultKind]:
-        return Outcomes(self.kind.results, [*map(_without_receipts, answers)])
 
     def doubt(self, events: Sequence[Event]) -> None:
         """These may have happened, and their caller has not been told."""
@@ -122,7 +121,7 @@ class Creation(Generic[Event, ResultKind]):
         except (NotCommitted, Rejected) as error:
             if not answers:
                 raise
-            done = sum(len(numbers) for _, numbers, _ in answers)
+            done = sum(len(answer[1]) for answer in answers)
             raise OutcomeUnknown(
                 f"the first {done} events have their results, the {batch.count} after them do not: {error.args[0]}",
                 "Send the same list again, with the same ids: what took effect gives `exists`",

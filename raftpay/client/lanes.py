@@ -12,10 +12,12 @@ keeps their order. If it fails, it is sent again only when the part before it ha
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Iterable, Sequence
 from copy import copy
 from functools import partial
+from itertools import accumulate, pairwise
 from math import inf
+from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
 
 from msgspec import Struct
@@ -26,7 +28,7 @@ from raftpay.client.connection import Connection, Connections, Ending
 from raftpay.client.doubts import Doubts
 from raftpay.client.routing import SEND_AGAIN, Effort, Router
 from raftpay.errors import ClientError, NotCommitted, ProtocolError
-from raftpay.ledger import BATCH_EVENTS_MAX, Receipt
+from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.operations import Operation
 from raftpay.wire.rpc import RpcResponse, decode_value
 
@@ -40,10 +42,13 @@ EXPIRE_EVERY_S: Final = 0.01
 GATHER_S: Final = 0.008
 GATHERED_MAX: Final = 256
 
-# The time of the first of one call's events, their result numbers, and their receipts if they are transactions.
-Answer = tuple[int, bytes, Sequence[Receipt]]
+# The time of the first of one call's events, and their result numbers. Any: those of transactions also have receipts.
+Answer = tuple[Any, ...]
+# Where each call's events start and end in a request.
+Spans = Iterable[tuple[int, int]]
 # What a lane gives each of its calls.
 Share = TypeVar("Share")
+_count_of: Final = attrgetter("batch.count")
 
 
 class Call(Struct, eq=False):
@@ -175,8 +180,8 @@ class Lane(ABC, Generic[Share]):
         """The parameters of a request with these events, a msgpack array."""
 
     @abstractmethod
-    def _results(self, response: RpcResponse, count: int) -> Callable[[int, int], Share]:
-        """Return what gives the results of the events [start, end) of `count`. Raises ProtocolError."""
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[Share]:
+        """The results of these spans of `count` events. Raises ProtocolError."""
 
     def send(self, batch: EventBatch, deadline_s: float) -> Call:
         """Begin a call, which `finish` or `drop` must end. Raises NotCommitted if too many are waiting."""
@@ -343,16 +348,14 @@ class Lane(ABC, Generic[Share]):
     def _settle(self, shared: SharedRequest, response: RpcResponse) -> None:
         """Distribute the results to the calls, in the order in which their events were sent."""
         try:
-            results_of = self._results(response, shared.event_count)
+            spans = pairwise(accumulate(map(_count_of, shared.calls), initial=0))
+            shares = self._results(response, shared.event_count, spans)
         except ProtocolError as error:
             self._fail(shared, shared.effort.not_understood(f"the answer cannot be read: {error}"))
             return
-        start = 0
-        for call in shared.calls:
-            end = start + call.batch.count
+        for call, share in zip(shared.calls, shares, strict=True):
             if not call.done.done():
-                call.done.set_result(results_of(start, end))
-            start = end
+                call.done.set_result(share)
 
     def _end(self, shared: SharedRequest) -> None:
         self._in_flight.pop(shared, None)
@@ -415,11 +418,11 @@ class EventLane(Lane[Answer]):
     def _params(self, joined: bytes) -> Sequence[object]:
         return (joined,)
 
-    def _results(self, response: RpcResponse, count: int) -> Callable[[int, int], Answer]:
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[Answer]:
         timestamp, numbers = decode_value(self._operation.reply_decoder, response.result)
         if len(numbers) != count:
             raise ProtocolError(f"{len(numbers)} results came for {count} events")
-        return lambda start, end: (timestamp + start, numbers[start:end], ())
+        return [(timestamp + start, numbers[start:end]) for start, end in spans]
 
 
 class GatheringLane(EventLane):

@@ -4,7 +4,7 @@ A lookup stays linearizable: the calls of a request are fixed before its first a
 request that was sent after the call began. Only lookups of the same kind and with the same `read` share one.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 from msgspec import Raw
@@ -12,7 +12,7 @@ from msgspec import Raw
 from raftpay.client.arguments import ENVELOPE_BYTES_MAX
 from raftpay.client.connection import Connections
 from raftpay.client.doubts import Doubts
-from raftpay.client.lanes import Lane
+from raftpay.client.lanes import Lane, Spans
 from raftpay.client.routing import ASK_AGAIN, Router
 from raftpay.errors import ProtocolError
 from raftpay.operations import Lookup, Operation, Read
@@ -40,8 +40,8 @@ class LookupLane(Lane[list[Any]]):  # Any: the records of its operation
     def _params(self, joined: bytes) -> Sequence[object]:
         return Raw(joined), self._read
 
-    def _results(self, response: RpcResponse, count: int) -> Callable[[int, int], list[Any]]:
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[list[Any]]:
         records = decode_value(self._operation.reply_decoder, response.result)
         if len(records) != count:
             raise ProtocolError(f"{len(records)} results came for {count} ids")
-        return lambda start, end: records[start:end]
+        return [records[start:end] for start, end in spans]

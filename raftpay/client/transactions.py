@@ -16,7 +16,8 @@ from raftpay.client.arguments import (
     listed,
 )
 from raftpay.client.creating import Creation
-from raftpay.client.lanes import Answer, EventLane
+from raftpay.client.lanes import Answer, EventLane, Spans
+from raftpay.client.session import Session
 from raftpay.errors import ProtocolError, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, AccountBalances, CreateTransferResult, MovedLeg, Transaction
 from raftpay.ledger.logged import scan_transactions
@@ -85,25 +86,27 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
 
 
 class TransactionLane(EventLane):
-    def _results(self, response: RpcResponse, count: int) -> Callable[[int, int], Answer]:
+    def _results(self, response: RpcResponse, count: int, spans: Spans) -> list[Answer]:
         timestamp, numbers, receipts = decode_value(Operations.create_transactions.reply_decoder, response.result)
         if not len(numbers) == len(receipts) == count:
             raise ProtocolError(f"{len(numbers)} results came for {count} transactions")
-        return lambda start, end: (timestamp, numbers[start:end], receipts[start:end])
+        return [(timestamp, numbers[start:end], receipts[start:end]) for start, end in spans]
 
 
 class TransactionCreation(Creation[Transaction, CreateTransferResult]):
     lane = TransactionLane
 
-    def _encode(self, events: Sequence[Transaction]) -> list[EventBatch]:
-        events = listed(events, "transactions", Transaction)
-        for index, event in enumerate(events):
-            if type(event) is not Transaction:
-                raise invalid(f"transactions[{index}]", f"found {type(event).__name__}, expected Transaction")
-        return _batches(events, 0) if events else []
+    def __init__(self, open_session: Callable[[], Session], deadline_s: float) -> None:
+        super().__init__(TRANSACTION_EVENTS, open_session, deadline_s)
+        self._encode, self._outcomes = _encode_transactions, TransactionOutcomes
 
-    def _outcomes(self, answers: Sequence[Answer]) -> TransactionOutcomes:
-        return TransactionOutcomes(answers)
+
+def _encode_transactions(events: Sequence[Transaction]) -> list[EventBatch]:
+    events = listed(events, "transactions", Transaction)
+    for index, event in enumerate(events):
+        if type(event) is not Transaction:
+            raise invalid(f"transactions[{index}]", f"found {type(event).__name__}, expected Transaction")
+    return _batches(events, 0) if events else []
 
 
 def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:

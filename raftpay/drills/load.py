@@ -134,10 +134,15 @@ class Generator(ABC):
                 self._note(began_s, await call(client, work))
                 return True
             except (NotCommitted, OutcomeUnknown) as error:
-                if self._gives_up(began_s, error):
+                if not await self._tries_again(began_s, error):
                     return False
-                # The same again under the same ids, as a payer would: its customer waits for all of that.
-                await asyncio.sleep(_PAUSE_S)
+
+    async def _tries_again(self, began_s: float, error: Exception) -> bool:
+        """The same again under the same ids, as a payer would: its customer waits for all of that."""
+        if self._gives_up(began_s, error):
+            return False
+        await asyncio.sleep(_PAUSE_S)
+        return True
 
 
 def run_load(load: Coroutine[None, None, T], *, is_paced: bool = False) -> T:

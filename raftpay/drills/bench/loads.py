@@ -134,8 +134,16 @@ class Payers(Generator):
         while True:
             transfers = self._ready.pop() if self._ready else self._made.take(self._load.batch)
             began_s = await self._schedule.turn()
-            if began_s is None or not await self._see_through(call, client, transfers, began_s):
+            if began_s is None:
                 return None
+            # The first attempt is made here, where it adds the least to what is measured.
+            try:
+                self.record.note(began_s, await call(client, transfers))
+            except (NotCommitted, OutcomeUnknown) as error:
+                if not await self._tries_again(began_s, error):
+                    return None
+                if not await self._see_through(call, client, transfers, began_s):
+                    return None
 
     async def _pay_shape(self, client: AsyncClient) -> None:
         supply, last = self._supplies.pop(), None
