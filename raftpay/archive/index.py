@@ -44,6 +44,8 @@ _LEVELS: Final = 8
 _END: Final = object()
 
 Found = TypeVar("Found")
+# If the runs were read in a job, is called in it with what they have, in any order: it saves its caller a second job.
+InJob = Callable[[list[Found]], None]
 # Reads a segment by its number. Raises CorruptionError.
 Source = Callable[[int], tuple[SegmentColumns, Manifest]]
 
@@ -132,19 +134,21 @@ class Index:
             found += yield from self._ask(partial(find, places), self.segments)
         return found
 
-    def walk(self, kind: Kind, key: str, among: range, count: int) -> Slices[list[int]]:
+    def walk(self, kind: Kind, key: str, among: range, count: int, in_job: InJob[int]) -> Slices[list[int]]:
         """The first so many of these ordinals, ascending or descending, that the key's fingerprint leads to."""
         prints = self.hasher.of(kind, Packed.of((key,)))
-        low, high = sorted((among[0], among[-1]))
+        (low, high), only = sorted((among[0], among[-1])), array("q", (0,))
 
         def walk(run: Run) -> list[int]:
-            if run.head.end <= low or run.head.base > high or not run.sift(prints, array("q", (0,))):
+            if run.head.end <= low or run.head.base > high or not run.sift(prints, only):
                 return []
             return list(islice(run.ordinals(prints[0], among), count))
 
-        return sorted((yield from self._ask(walk, self.segments)), reverse=among.step < 0)[:count]
+        return sorted((yield from self._ask(walk, self.segments, in_job)), reverse=among.step < 0)[:count]
 
-    def _ask(self, ask: Callable[[Run], Iterable[Found]], segments: int) -> Slices[list[Found]]:
+    def _ask(
+        self, ask: Callable[[Run], Iterable[Found]], segments: int, in_job: InJob[Found] | None = None
+    ) -> Slices[list[Found]]:
         """What the runs say that begin within the first so many segments, in any order."""
 
         def ask_all() -> tuple[list[Found], list[Run], list[Run]]:
@@ -158,6 +162,8 @@ class Index:
             for run in met:
                 self.damaged.add(run.name)
                 self._met.add(run.name)
+            if in_job is not None and self._reading.may_wait:
+                in_job(found)
             return found, unread, met
 
         found, unread, met = yield from self._reading.do(ask_all)

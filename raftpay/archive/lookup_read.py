@@ -28,9 +28,10 @@ _FEW: Final = 16
 # The sections that are in the order of the rows.
 _BY_ROW: Final = {
     "rows",
-    "caller_numbers",
     *(name for one in COLUMNS if one.name in TRANSFERS.texts for name in (one.plural, f"{one.name}_ends")),
 }
+# For each row: as many as the ends of texts take.
+_DENSE_BYTES: Final = 4
 _NO_UUID: Final = "0" * 2 * UUID_BYTES
 _TWO_ENDS: Final = struct.Struct("<II")
 _REFUSAL: Final = struct.Struct("<HH")
@@ -43,6 +44,11 @@ class Lookup:
         self.header, self._start = read_header(file)
         self._pages = PagedFile(file, reading)
         self._heads: list[int] | None = None
+        # Not the texts that only a few rows have: where those are cannot be guessed.
+        sections = (found for name, found in self.header.sections.items() if name in _BY_ROW)
+        self._by_row = [found for found in sections if found.size and found.size >= _DENSE_BYTES * len(self)]
+        # Those that have been read, by number.
+        self._caller_names: dict[int, str] = {}
         stored = zip(tables_of(self.header.manifest.version)[0].numbers, self.header.fields, strict=True)
         # A column that is newer than the segment has 0 in every row.
         self._fields = dict.fromkeys(TRANSFERS.numbers, Field(0, 0, 0)) | dict(stored)
@@ -53,9 +59,9 @@ class Lookup:
 
     def read_ahead(self, places: Sequence[int]) -> None:
         """Prepares reading all columns of these rows. Texts are guessed to be of equal length."""
-        sections = (found for name, found in self.header.sections.items() if found.size and name in _BY_ROW)
+        rows = len(self)
         self._pages.read_ahead(
-            self._start + section.start + section.size * place // len(self) for section in sections for place in places
+            self._start + section.start + section.size * place // rows for section in self._by_row for place in places
         )
 
     # ---- numbers
@@ -150,8 +156,9 @@ class Lookup:
                 first, last = min(run[0], run[-1]), max(run[0], run[-1])
                 cells = self._read("caller_numbers", first * width, (last + 1 - first) * width)
                 numbers += np.frombuffer(cells, f"<u{width}")[np.asarray(run) - first].tolist()
-        used = sorted(set(numbers))
-        names = dict(zip(used, self._texts("callers", "caller_ends", used), strict=True))
+        names = self._caller_names
+        if unread := sorted(set(numbers) - names.keys()):
+            names.update(zip(unread, self._texts("callers", "caller_ends", unread), strict=True))
         return [names[number] for number in numbers]
 
     def lack_reference(self, places: Sequence[int]) -> NDArray[np.bool_]:
@@ -178,6 +185,9 @@ class Lookup:
     def _texts(self, section: str, ends: str, places: Sequence[int]) -> list[str]:
         if not self.header.sections[section].size:
             return [""] * len(places)
+        if len(places) == 1 and places[0]:
+            start, end = _TWO_ENDS.unpack(self._read(ends, 4 * places[0] - 4, 8))
+            return [self._read(section, start, end - start).decode()]
         found: list[str] = []
         for run in _runs(places):
             first, last = min(run[0], run[-1]), max(run[0], run[-1])

@@ -98,7 +98,44 @@ def test_few_keys_that_are_not_there_pass_a_filter():
 
     passed = reader(disk, "index/0", written(disk, 0, there)).sift(others, array("q", range(len(others))))
 
-    assert 0 < len(passed) < len(others) / 400
+    assert len(passed) < len(others) / 3000
+
+
+def test_a_filter_that_is_asked_for_many_keys_is_read_in_pieces_and_damage_is_noticed(reads):
+    disk, dice = SimDisk(), Random(1)
+    prints = array("Q", (dice.getrandbits(63) for _ in range(200_000)))
+    head, places = written(disk, 0, prints), array("q", range(0, len(prints), 1000))
+
+    def sifted(run):
+        run.memory = bytearray(run.filter_bytes)
+        reads.clear()
+        return [sorted(run.sift(prints, places)) for _ in range(2)]
+
+    whole = reader(disk, "index/0", head)
+    assert sifted(whole) == [list(places)] * 2
+    assert len(reads) < len(places) / 2
+    reads.clear()
+    assert len(whole.sift(prints, array("q", range(len(prints))))) == len(prints)
+    assert (reads, whole.has_bad_filter) == ([], False)
+
+    disk.open("index/0").pwrite(b"damage", whole.layout.filter.first_page * 4096)
+    damaged = reader(disk, "index/0", head)
+    assert sifted(damaged) == [list(places)] * 2
+    assert damaged.has_bad_filter
+
+
+@compiled
+@pytest.mark.parametrize("size", [1, 64, 4096, 40_000])
+def test_pieces_are_gathered_however_close_they_lie(tmp_path, size):
+    dice = Random(size)
+    (tmp_path / "file").write_bytes(data := dice.randbytes(1 << 20))
+    with (tmp_path / "file").open("rb") as file:
+        for count in (0, 1, 30, 300):
+            drawn = dice.choices(range(len(data) - size + 1), k=count)
+            for offsets in (drawn, sorted(drawn * 2), sorted(drawn, reverse=True)):
+                found = native.sealing.gather(file.fileno(), array("q", offsets), size, True)
+                assert found == b"".join(data[offset : offset + size] for offset in offsets)
+        assert native.sealing.gather(file.fileno(), array("q", [len(data) - size, len(data)]), size, True) is None
 
 
 @compiled

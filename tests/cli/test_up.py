@@ -303,3 +303,14 @@ def test_a_cluster_that_is_run_by_hand_is_founded_once() -> None:
     refused = raftpay("found", "--deadline", "0.1")
     assert refused.returncode == ExitCode.NOT_COMMITTED
     assert "No answer from n1, n2, n3; all initial members must be up" in refused.stderr
+
+
+def test_a_folder_named_like_the_package_does_not_keep_nodes_from_starting() -> None:
+    for name in ("raftpay", "raftpay_cli"):
+        Path(name).mkdir()
+        Path(name, "__init__.py").write_text("raise SystemExit('the wrong package')")
+
+    with LocalCluster("raftpay-data", settings=QUICK) as cluster:
+        cluster.wait_ready()
+
+        assert cluster.wait_leader() in cluster.names

@@ -23,7 +23,7 @@ from raftpay.client import lanes
 from raftpay.client.arguments import EVENTS_BYTES_MAX, EventBatch
 from raftpay.client.lanes import Call, take_together
 from raftpay.ledger import BATCH_EVENTS_MAX, Receipt
-from tests.client.clock import run
+from tests.client.clock import run, run_unhurried
 from tests.client.peer import Arrival, Peer, hang_up_after, peers, refuse, stay_silent
 
 CREATED, EXISTS = CreateTransferResult.CREATED, CreateTransferResult.EXISTS
@@ -506,3 +506,29 @@ def test_transactions_share_requests_as_far_as_their_legs_fit() -> None:
             assert [outcome.timestamp for outcome in (*single, *listed)] == [7] * 120
 
     asyncio.run(test())
+
+
+@pytest.mark.parametrize(("count", "is_answered"), [(3, True), (3, False), (lanes.GATHERED_MAX, False)])
+def test_a_gateways_calls_wait_for_the_request_in_flight_but_not_long_and_not_if_many(count, is_answered, monkeypatch):
+    monkeypatch.setattr(lanes, "GATHER_S", 0.05 if count == 3 and not is_answered else 3600)
+
+    async def test():
+        async with peers(1) as (node,):
+            client = AsyncClient([node.address])
+            client.transfer_creation.lane = lanes.GatheringLane
+            holding, waiting = await held(node, client, 1), []
+            for number in range(count):
+                waiting.append(asyncio.create_task(client.create_transfer(transfer(number))))
+                for _ in range(3):
+                    await asyncio.sleep(0)
+            if is_answered:
+                release(node)
+
+            assert all(await asyncio.gather(*waiting))
+
+            assert node.batches() == [["h0"], [f"t{number}" for number in range(count)]]
+            assert holding[0].done() == is_answered
+            await client.close()
+            await asyncio.gather(*holding, return_exceptions=True)
+
+    run_unhurried(test())

@@ -44,6 +44,17 @@ def test_the_reply_is_the_ledgers_record_also_where_it_was_not_looked_up(web, ac
         assert (made.status, made.data) == (201, web("GET", f"/v1/transfers/{id_}").data)
 
 
+def test_replies_are_alike_whether_or_not_the_connection_stays_open(web, accounts):
+    path = f"/v1/accounts/{accounts[0]}"
+    kept, closed = web("GET", path), web("GET", path, Connection="close")
+    request = f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
+
+    assert (kept.status, kept.data) == (200, closed.data)
+    assert set(closed.headers) - set(kept.headers) == {"Connection", "Server"}
+    assert [name for name in kept.headers if kept.headers[name] != closed.headers[name]] in ([], ["Date"])
+    assert web.raw(request * 20 + request.replace(b"1.1", b"1.0")).count(b"\r\n\r\n" + kept.data) == 21
+
+
 def test_amounts_beyond_2_to_the_53_stay_exact(web, accounts):
     assert web.pay("large", *accounts, 2**63 - 1)["amount"] == str(2**63 - 1)
     assert web.pay("too-large", *accounts, 2**63).verdict == (422, "amount_invalid", "no", "never")
@@ -83,6 +94,8 @@ def test_any_id_can_stand_in_a_path(web, id_):
         (b'{"debit_account": "a", "credit_account": "b", "amount": "12\\n"}', "amount"),
         (b'{"debit_account": "a", "credit_account": "b", "amount": "1", "amount": "1000"}', "amount"),
         (b'{"debit_account": "a", "credit_account": "b", "amount": "1", "\\u0061mount": "1000"}', "amount"),
+        (b'{"debit_account": "a", "credit_account": "b", "amount": "1", "amount"\n\t : "1000"}', "amount"),
+        (b'{"debit_account": "a", "credit_account": "b", "amount": "1", "metadata": {"k": "1", "k": "2"}}', "k"),
         (b'{"debit_account": "a", "credit_account": "b", "amount": "1", "pending": true}', "pending"),
         (b'{"debit_account": "a", "amount": "1"}', "credit_account"),
         (b'{"debit_account": "a b", "credit_account": "b", "amount": "1"}', "debit_account"),

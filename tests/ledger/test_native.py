@@ -1,6 +1,7 @@
 """The compiled part of the ledger. The other tests of this room use it, too, unless RAFTPAY_PURE is set."""
 
 from array import array
+from itertools import groupby
 from random import Random
 
 import msgspec
@@ -25,7 +26,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.batches import create_batch
 from raftpay.ledger.id_rows import id_rows
-from raftpay.ledger.logged import read_command, scan_transactions, scan_transfers
+from raftpay.ledger.logged import encode_events, pack_transfers, read_command, scan_transactions, scan_transfers
 from raftpay.ledger.pendings import Deadlines
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.types import COMMAND_VERSION
@@ -217,7 +218,6 @@ def test_cells_of_any_width_are_put_into_rows_alike(width: int) -> None:
 
 
 def test_each_of_many_accounts_is_found_and_no_other() -> None:
-    """From so many on, their names are loaded ahead."""
     ledger, names = Ledger(), [f"a{number}" for number in range(20_000)]
     ledger.apply(Command(1, [CreateAccounts([Account(name, "EUR") for name in ("bank", *names)])]))
     paid = [Transfer(name, "bank", name, amount) for amount, name in enumerate(names, 1)]
@@ -247,3 +247,27 @@ def test_corrupt_rows_of_a_snapshot_are_not_replayed(column: str, cell: int, err
 
 def test_a_module_compiled_from_another_source_is_not_used() -> None:
     assert not native.is_current("applying", 0)
+
+
+def test_texts_are_copied_and_compared_alike_whatever_their_length() -> None:
+    dice = Random(1)
+    for size in (*range(70), 200):
+        text = "".join(dice.choices("ab", k=size))
+        others = [f"{text[:at]}{mark}{text[at + 1 :]}" for at in range(size) for mark in "Aß"]
+        for other in (text, f"{text}a", text[:-1], *others):
+            # The last has the bytes of three equal texts.
+            for texts in ([text, text, other], [other, text], [text, text[:-1], text[-1:] + text]):
+                column, runs = joined_texts([texts]), [(len([*run]), one) for one, run in groupby(texts)]
+
+                assert column[:] == texts
+                assert column.lengths().tolist() == [*map(len, texts)]
+                assert column.extremes(0, len(texts)) == (min(texts).encode(), max(texts).encode())
+                assert [*zip(*column.runs(0, len(texts)), strict=True)] == runs
+
+
+@pytest.mark.parametrize("metadata", [None, {}, {"order": "7"}])
+def test_a_client_packs_transfers_as_python_does(metadata) -> None:
+    transfers = [Transfer("t", "a", "b", 1, flags=1, metadata=metadata), Transfer("u", "a", "b", None, flags=4)]
+
+    assert pack_transfers(transfers) == (encode_events(transfers)[1:], 5, 4)
+    assert pack_transfers([*transfers, Transfer("with a space", "a", "b", 1)]) is None

@@ -292,3 +292,17 @@ def test_its_python_interface_and_the_command_know_each_others_files(office: Off
 def test_its_options_are_checked(office: Office, options: str, complaint: str) -> None:
     assert office.pay(WAGES, options) == 2
     assert complaint in office.said
+
+
+@pytest.mark.parametrize("lines", [0, 7, 3000])
+def test_repeated_lines_get_the_same_ids_however_many_lines_were_expected(lines):
+    payments = [Transfer("", "firm", "ann", number % 1000 + 1) for number in range(3000)]
+    alone, ids = [], DerivedIds("wages.csv", lines)
+    for payment in payments[:1000]:
+        one = DerivedIds("wages.csv")
+        alone.append([one.id_of(payment) for _ in range(3)])
+
+    found = [*map(ids.id_of, payments)]
+
+    assert found == [own[repetition] for repetition in range(3) for own in alone]
+    assert len(set(found)) == len(found)
