@@ -38,6 +38,7 @@ from raftpay.storage.overlay import file_in_memory
 _SIFTED_PER_SLICE: Final = 4096
 _FOUND_PER_SLICE: Final = 128
 _SORTED_MIN: Final = 512
+_SAMPLED: Final = 32
 _PIECE_STEPS: Final = 8
 # Merges keep up with sealing if each entry pays for being written and read back at this many levels.
 _LEVELS: Final = 8
@@ -105,6 +106,9 @@ class Index:
             places = array("q", unsorted[np.asarray(prints)[unsorted].argsort()].tobytes())
 
         def sift(some: "array[int]", run: Run) -> "array[int]":
+            # Bounds rule out no random ids. If a few are all within them, they are not worth asking for the others.
+            if len(some) > _SAMPLED and len(places_within(packed, some[:_SAMPLED], run.head.bounds)) == _SAMPLED:
+                return run.sift(prints, some)
             return run.sift(prints, places_within(packed, some, run.head.bounds))
 
         found: set[int] = set()

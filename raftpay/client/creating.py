@@ -7,9 +7,9 @@ open.
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic
+from typing import Final, Generic, Protocol
 
 from raftpay.client.answers import TRANSFER_RESULTS, Outcomes, ResultKind, ResultTable
 from raftpay.client.arguments import Event, EventBatch, EventKind, check_deadline, encode_events
@@ -19,11 +19,15 @@ from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnkn
 from raftpay.ledger import QUERY_LIMIT_MAX, CreateTransferResult, Transfer
 from raftpay.ledger.results import STATE
 
-if TYPE_CHECKING:
-    from raftpay.client.session import Session
-
 # What remains of a deadline that expires between two parts of a long list.
 MOMENT_S: Final = 0.001
+
+
+class HasLanes(Protocol):
+    """A session."""
+
+    @property
+    def lanes(self) -> Mapping[str, EventLane]: ...
 
 
 class Creation(Generic[Event, ResultKind]):
@@ -39,7 +43,7 @@ class Creation(Generic[Event, ResultKind]):
     def __init__(
         self,
         kind: EventKind[Event, ResultKind],
-        open_session: Callable[[], "Session"],
+        open_session: Callable[[], HasLanes],
         deadline_s: float,
         explain: Callable[[Outcomes[ResultKind], Sequence[Event], float], Awaitable[None]] | None = None,
     ) -> None:
@@ -47,7 +51,7 @@ class Creation(Generic[Event, ResultKind]):
         self.doubts: Final = Doubts()
         self._open_session, self._deadline_s, self._explain = open_session, deadline_s, explain
         self._lane: EventLane | None = None
-        self._encode: Callable[[Sequence[Event]], list[EventBatch]] = partial(encode_events, kind)
+        self._encode: Callable[[EventKind[Event, ResultKind], Sequence[Event]], list[EventBatch]] = encode_events
         self._outcomes: Callable[[Sequence[Answer]], Outcomes[ResultKind]] = partial(Outcomes, kind.results)
 
     async def create(
@@ -57,7 +61,7 @@ class Creation(Generic[Event, ResultKind]):
         call: Call | None = None
         try:
             self._lane = lane = self._open_session().lanes[self.kind.name]
-            batches = self._encode(events)
+            batches = self._encode(self.kind, events)
             deadline_s = self._deadline_s if deadline_s is None else check_deadline(deadline_s)
             if len(batches) == 1:
                 call = lane.send(batches[0], deadline_s)

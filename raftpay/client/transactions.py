@@ -15,9 +15,8 @@ from raftpay.client.arguments import (
     invalid,
     listed,
 )
-from raftpay.client.creating import Creation
+from raftpay.client.creating import Creation, HasLanes
 from raftpay.client.lanes import Answer, EventLane, Spans
-from raftpay.client.session import Session
 from raftpay.errors import ProtocolError, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, AccountBalances, CreateTransferResult, MovedLeg, Transaction
 from raftpay.ledger.logged import scan_transactions
@@ -96,12 +95,12 @@ class TransactionLane(EventLane):
 class TransactionCreation(Creation[Transaction, CreateTransferResult]):
     lane = TransactionLane
 
-    def __init__(self, open_session: Callable[[], Session], deadline_s: float) -> None:
+    def __init__(self, open_session: Callable[[], HasLanes], deadline_s: float) -> None:
         super().__init__(TRANSACTION_EVENTS, open_session, deadline_s)
         self._encode, self._outcomes = _encode_transactions, TransactionOutcomes
 
 
-def _encode_transactions(events: Sequence[Transaction]) -> list[EventBatch]:
+def _encode_transactions(_kind: object, events: Sequence[Transaction]) -> list[EventBatch]:
     events = listed(events, "transactions", Transaction)
     for index, event in enumerate(events):
         if type(event) is not Transaction:

@@ -87,6 +87,7 @@ cdef enum:
     # How many transfers ahead memory is loaded.
     AHEAD = 12
     STEP = 6
+    # In each column of the open block (View.reserve).
     SPARE_CELLS = 40
     # How far from a guess a search begins.
     NEAR = 8

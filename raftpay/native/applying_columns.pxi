@@ -106,7 +106,7 @@ cdef inline bint _is_ascii(Span text) noexcept:
 
 
 cdef int _reserve(array column, Py_ssize_t more) except -1:
-    """Makes room for so many more cells. A full batch is a whole block, which gets no more room than it needs."""
+    """Makes room for so many more cells. A full batch is a whole block, which gets no half on top."""
     cdef Py_ssize_t size = Py_SIZE(column)
     if size + more > room_of(column):
         resize(column, size + size // 2 + more)
