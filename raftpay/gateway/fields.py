@@ -20,6 +20,9 @@ from raftpay.ledger.types import (
 from raftpay.times import Time, parse_time
 
 Id = Annotated[str, Meta(pattern=rf"^[!-~]{{1,{ID_LENGTH_MAX}}}\Z")]
+# Of the ledger's record of acts and its two accounts. They have a space, so that nobody can write there.
+OWN_IDS: Final = "(act|raftpay) [0-9a-z]{1,20}"
+ShownId = Annotated[str, Meta(pattern=rf"^([!-~]{{1,{ID_LENGTH_MAX}}}|{OWN_IDS})\Z")]
 Amount = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z", description="Minor units.", examples=["1234"])]
 SignedAmount = Annotated[str, Meta(pattern=r"^(0|-?[1-9][0-9]{0,18})\Z", description="Minor units.")]
 Sum = Annotated[str, Meta(description="Minor units.")]

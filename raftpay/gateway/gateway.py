@@ -85,7 +85,7 @@ class Gateway:
             # Before the body is read, so that strangers cannot fill the memory.
             known = clients.try_get(token, lineage)
             client = known or await clients.reader(token, source=request.remote or "")
-            id_ = id_ and reading.check_id(id_, "id")
+            id_ = id_ and reading.check_path_id(id_, route.method)
             call = Call(request, id_, client, self._feeds, self._doctors, self._foreseen)
             length = self._reserve(request, route) if "body" in route.types else 0
             clients.hold(client)

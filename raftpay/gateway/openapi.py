@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 import raftpay
-from raftpay.gateway.fields import Id
+from raftpay.gateway.fields import Id, ShownId
 from raftpay.gateway.problems import KINDS, PROBLEM_JSON, Problem
 from raftpay.gateway.routes import IDEMPOTENCY_KEY, JSON, LINEAGE, REPLAYED, Route
 
@@ -39,7 +39,12 @@ _LEDGER_CODES: Final = {409: "a refusal that spends the id", 422: "a refusal of 
 
 def document(routes: Sequence[Route], *, has_tokens: bool) -> Json:
     routes = [route for route in routes if route.is_described]
-    kinds = [Id, Problem, *(kind for route in routes for name, kind in route.types.items() if _is_json(route, name))]
+    kinds = [
+        Id,
+        ShownId,
+        Problem,
+        *(kind for route in routes for name, kind in route.types.items() if _is_json(route, name)),
+    ]
     schemas, components = msgspec.json.schema_components(kinds, ref_template="#/components/schemas/{name}")
     schema_of = dict(zip(kinds, schemas, strict=True))
     paths: dict[str, Json] = {}
@@ -98,7 +103,7 @@ def _operation(route: Route, schema_of: dict[object, Json], components: dict[str
         "tags": [route.handler.__module__.rpartition(".")[2]],
         "summary": summary.removesuffix("."),
         "description": description,
-        "parameters": _parameters(route, schema_of[Id], components),
+        "parameters": _parameters(route, schema_of[ShownId if route.method == "GET" else Id], components),
         "responses": responses,
     }
     if "body" in route.types:

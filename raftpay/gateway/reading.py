@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar, get_origin
 import msgspec
 from aiohttp import web
 
+from raftpay.gateway.fields import OWN_IDS
 from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import IDEMPOTENCY_KEY, LINEAGE, Route
 from raftpay.ledger.types import ID_LENGTH_MAX
@@ -29,6 +30,17 @@ def check_id(text: str, field: str) -> str:
     if not _ID.fullmatch(text):
         expected = f"1 to {ID_LENGTH_MAX} printable ASCII characters without spaces"
         raise problem("malformed", f"{field}: found {text[:80]!r}, expected {expected}", field=field)
+    return text
+
+
+def check_path_id(text: str, method: str) -> str:
+    """Every id that a list gives can be read."""
+    if " " not in text or not re.fullmatch(OWN_IDS, text):
+        return check_id(text, "id")
+    if method != "GET":
+        raise problem(
+            "field", f"id: {text!r} belongs to the ledger's record of acts, which can only be read", field="id"
+        )
     return text
 
 

@@ -6,6 +6,7 @@ import ipaddress
 import socket
 import ssl
 from dataclasses import replace
+from urllib.parse import quote
 
 import pytest
 from cryptography import x509
@@ -134,6 +135,23 @@ def test_the_nodes_judge_each_token(secure, admin):
     assert shop("PUT", "/v1/accounts/other", EUR).verdict[:2] == (403, "role")
     assert reader("PUT", "/v1/accounts/other", EUR).verdict[:2] == (403, "role")
     assert reader.get("/v1/accounts/shop:a") == shop.get("/v1/accounts/shop:a")
+
+
+def test_the_record_of_acts_can_be_read_by_the_ids_that_a_list_gives_and_not_changed(secure, admin):
+    web = replace(secure, token=admin.add_access("curious", Role.PAYER))
+    act = web.get("/v1/transfers?currency=XXX")["items"][0]
+    path = f"/v1/transfers/{quote(act['id'])}"
+
+    assert web.get(path) == act
+    for side in ("debit_account", "credit_account"):
+        assert web.get(f"/v1/accounts/{quote(act[side])}")["id"] == act[side]
+    assert web("POST", f"{path}/reverse", {}, Idempotency_Key="undo").verdict == (
+        422,
+        "field",
+        "not_this_time",
+        "never",
+    )
+    assert web("GET", "/v1/transfers/any%20other").status == 400
 
 
 def test_a_limited_token_captures_and_voids_its_holds(secure, admin):
