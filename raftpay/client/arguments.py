@@ -40,6 +40,8 @@ Item = TypeVar("Item")
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _LINKED: Final = int(TransferFlag.LINKED)
 assert _LINKED == AccountFlag.LINKED
+_TIED: Final = int(TransferFlag.LINKED | TransferFlag.IMPORTED)
+_UNENCODABLE: Final = (ValueError, TypeError, OverflowError, RecursionError)
 _flags_of: Final = attrgetter("flags")
 _PLACE: Final = re.compile(r" - at `\$(?P<path>[^`]*)`$")
 # The type that msgspec found, in its own terms; ours names the Python type.
@@ -117,11 +119,14 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
     """Check and encode the events of one call, in order and in as few batches as the limits allow."""
     if type(events) is not list:
         events = listed(events, kind.name, kind.struct)
-    if len(events) == 1 and type(events[0]) is kind.struct:
-        # Most calls, and those in which every step counts.
-        body, _, is_alone = _encode_checked(kind, events, 0)
-        if len(body) < EVENTS_BYTES_MAX:
-            return [EventBatch(body, 1, is_alone)]
+    if len(events) == 1 and type(events[0]) is kind.struct is Transfer:
+        # Most calls, and those in which every step counts. All that is unusual about them is left to the rest.
+        try:
+            packed = logged.pack_transfers(events)
+        except _UNENCODABLE:
+            packed = None
+        if packed and not packed[1] & _TIED:
+            return [EventBatch(packed[0], 1, False)]
     if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
         raise invalid(f"{kind.name}[{index}]", f"found {type(events[index]).__name__}, expected {kind.struct.__name__}")
@@ -183,7 +188,7 @@ def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int
             encoded = logged.encode_events(events)
             body, decoded = encoded[header_length(len(events)) :], kind.decoder.decode(encoded)
             all_flags, last_flags = reduce(or_, map(_flags_of, decoded)), decoded[-1].flags
-    except (ValueError, TypeError, OverflowError, RecursionError):
+    except _UNENCODABLE:
         for index, event in enumerate(events):
             check_fields(event, f"{kind.name}[{first + index}].")
         raise
