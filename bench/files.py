@@ -125,7 +125,7 @@ def measure(folder: Path, addresses: Sequence[str], count: int, turns: int) -> I
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--payments", type=int, default=100_000)
-    parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--turns", type=int, default=7)
     given, is_missed = parser.parse_args(), False
     with (
         tempfile.TemporaryDirectory(dir=".") as name,
