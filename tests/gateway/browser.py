@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from selenium import webdriver
-from selenium.common import StaleElementReferenceException
+from selenium.common import JavascriptException, StaleElementReferenceException
 from selenium.webdriver.common.by import By
 from selenium.webdriver.support.wait import WebDriverWait
 
@@ -96,8 +96,10 @@ class Browser(webdriver.Firefox):
         )
 
     def texts(self, selector: str) -> list[str]:
-        script = "return [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)"
-        return self.execute_script(script, selector)
+        """A script that meets a reload returns nothing, or fails: then the new page is asked."""
+        script = "return {texts: [...document.querySelectorAll(arguments[0])].map((one) => one.textContent)}"
+        waiting = WebDriverWait(self, PATIENCE_S, 0.1, [JavascriptException])
+        return waiting.until(lambda _: self.execute_script(script, selector))["texts"]
 
     def wait(self, condition):
         return WebDriverWait(self, PATIENCE_S, 0.3, [StaleElementReferenceException]).until(lambda _: condition())
