@@ -1,6 +1,6 @@
 """Derives from sealed segments what makes them quick to search: their lookup files and the runs of the index.
 
-`Archive` does that for one segment after the other, while a node runs. `derive_all` does it for a whole history on all
+`Archive` does that for one segment after the other while a node runs. `derive_all` does it for a whole history on all
 processors, before an archive is opened: a restore would otherwise spend most of its time on it.
 """
 
@@ -14,14 +14,11 @@ from multiprocessing import get_context, parent_process
 from pathlib import Path
 from typing import Final
 
+from raftpay.archive.ahead import derive
 from raftpay.archive.archive import Archive
-from raftpay.archive.chain import DERIVED_FOLDER, Manifest, file_name, lookup_name
-from raftpay.archive.files import publish, state_file
+from raftpay.archive.chain import DERIVED_FOLDER, Manifest
 from raftpay.archive.keys import Hasher
-from raftpay.archive.lookup import encode_lookup
 from raftpay.archive.parquet import ColumnStore
-from raftpay.archive.run_writing import of_segment, publish_run
-from raftpay.archive.runs import run_name
 from raftpay.archive.shelf import Shelf
 from raftpay.errors import DiskFullError
 from raftpay.storage.disk import RealDisk
@@ -72,8 +69,4 @@ def _store() -> ColumnStore:
 
 def _derive_one(root: Path, seed: int, manifest: Manifest) -> None:
     disk = RealDisk(root)
-    segment = Shelf(disk, _store()).segment(manifest)
-    files = [state_file(disk, file_name(manifest, table)) for table in manifest.tables]
-    finish(publish(disk, lookup_name(manifest), encode_lookup(segment, manifest, files)))
-    name = run_name(range(manifest.number, manifest.number + 1))
-    finish(publish_run(disk, name, *of_segment(Hasher(seed), segment, manifest)))
+    derive(disk, Shelf(disk, _store()), Hasher(seed), manifest)

@@ -12,7 +12,7 @@ itself. One thread adds and works; reads come in slices, from any other.
 
 import mmap
 from array import array
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -220,6 +220,18 @@ class Index:
         yield
         yield from publish_run(self._disk, run_name(range(head.first, head.last + 1)), head, entries)
         del entries
+        yield from self._added(head)
+
+    def take(self, manifest: Manifest) -> Generator[None, None, bool]:
+        """Like `add`, if the segment's run has been written already. Returns whether it has."""
+        span = range(self.segments, self.segments + 1)
+        head = self._head(span) if self._disk.exists(run_name(span)) else None
+        if head is None or (head.digest, head.seed) != (manifest.digest, self.hasher.seed):
+            return False
+        yield from self._added(head)
+        return True
+
+    def _added(self, head: Head) -> Steps:
         self._waiting[head.first] = head
         self._append()
         self._put_off.clear()

@@ -256,14 +256,19 @@ cdef class Texts:
     def extend_utf8(self, bytes data not None, array ends not None):
         """The inverse of `utf8` and `ends`. Raises ValueError if these do not fit together."""
         assert ends.ob_descr.itemsize == 8
-        cdef Py_ssize_t place, start = 0, end
-        self.reserve(len(data))
-        for place in range(len(ends)):
-            end = ends.data.as_longlongs[place]
-            if not start <= end <= len(data):
+        cdef Py_ssize_t place, size = 0, count = len(ends)
+        for place in range(count):
+            if not size <= ends.data.as_longlongs[place] <= len(data):
                 raise ValueError("a text ends outside of the data")
-            self.add(Span(<const char *>data + start, end - start))
-            start = end
+            size = ends.data.as_longlongs[place]
+        if not count:
+            return
+        self.reserve(size)
+        memcpy(PyByteArray_AS_STRING(self._data) + self._size, <const char *>data, size)
+        cdef int64 *added = <int64 *>_grow(self._ends, count)
+        for place in range(count):
+            added[place] = self._size + ends.data.as_longlongs[place]
+        self._size += size
 
     def __eq__(self, other):
         return self[:] == list(other)

@@ -134,6 +134,23 @@ def packed_deltas(const Cell[::1] cells not None):
     return packed
 
 
+cdef inline uint64 _sum_up(
+    const uint8_t *packed, unsigned int width, uint64 least, uint64 cell, int64 *to, unsigned int count
+) noexcept nogil:
+    """Writes the cells that follow this one by the differences in a miniblock. Returns the last."""
+    cdef uint64 low, high, mask = <uint64>-1 >> (64 - width) if width else 0
+    cdef unsigned int place, bit
+    for place in range(count):
+        cell += least
+        if width:
+            bit = place * width
+            memcpy(&low, packed + bit // 8, 8)
+            high = packed[bit // 8 + 8] if width > 56 else 0
+            cell += (low >> bit % 8 | high << 56 << 8 - bit % 8) & mask
+        to[place] = <int64>cell
+    return cell
+
+
 def unpack_deltas(bytes page not None, Py_ssize_t at, int64[::1] cells not None):
     """The inverse of `packed_deltas`: fills the cells after the first from the blocks at this byte of the page. Returns
     where they end. Raises ValueError if the page ends before.
@@ -142,29 +159,27 @@ def unpack_deltas(bytes page not None, Py_ssize_t at, int64[::1] cells not None)
     cdef const uint8_t *data = <const uint8_t *>PyBytes_AS_STRING(padded)
     cdef const uint8_t *widths
     cdef Py_ssize_t size = len(page), done = 1, count = len(cells)
-    cdef uint64 least, low, high, mask, cell = cells[0]
-    cdef unsigned int shift, miniblock, place, bit
-    while done < count and 0 <= at <= size:
-        least = 0
-        for shift in range(0, 70, 7):
-            least |= <uint64>(data[at] & 0x7F) << shift
-            at += 1
-            if data[at - 1] < 0x80:
-                break
-        least = least >> 1 ^ -(least & 1)
-        widths, at = data + at, at + MINIBLOCKS
-        for miniblock in range(MINIBLOCKS):
-            if widths[miniblock] > 64:
-                raise ValueError("numbers have more than 64 bits")
-            mask = <uint64>-1 >> (64 - widths[miniblock]) if widths[miniblock] else 0
-            for place in range(min(MINIBLOCK, count - done)):
-                bit = place * widths[miniblock]
-                memcpy(&low, data + at + bit // 8, 8)
-                high = data[at + bit // 8 + 8]
-                cell += least + ((low >> bit % 8 | high << 56 << 8 - bit % 8) & mask)
-                cells[done] = <int64>cell
-                done += 1
-            at += MINIBLOCK // 8 * widths[miniblock]
+    cdef uint64 least, cell = cells[0]
+    cdef unsigned int shift, miniblock, width = 0
+    with nogil:
+        while done < count and 0 <= at <= size and width <= 64:
+            least = 0
+            for shift in range(0, 70, 7):
+                least |= <uint64>(data[at] & 0x7F) << shift
+                at += 1
+                if data[at - 1] < 0x80:
+                    break
+            least = least >> 1 ^ -(least & 1)
+            widths, at = data + at, at + MINIBLOCKS
+            for miniblock in range(MINIBLOCKS):
+                width = widths[miniblock]
+                if width > 64:
+                    break
+                cell = _sum_up(data + at, width, least, cell, &cells[0] + done, min(MINIBLOCK, count - done))
+                done = min(done + MINIBLOCK, count)
+                at += MINIBLOCK // 8 * width
+    if width > 64:
+        raise ValueError("numbers have more than 64 bits")
     if not 0 <= at <= size:
         raise ValueError("a page ends within its numbers")
     return at
@@ -185,6 +200,34 @@ def put_cells(const int64[::1] cells not None, uint8_t[:, ::1] rows not None, Py
                 memcpy(to + width - 4, cell + width - 4, 4)
             else:
                 to[0], to[width // 2], to[width - 1] = cell[0], cell[width // 2], cell[width - 1]
+
+
+cdef uint8_t[256] _DIGITS = [int(chr(code), 16) if chr(code) in "0123456789abcdef" else 16 for code in range(256)]
+cdef uint8_t[16] _PAIRS = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34]
+
+
+def unhex_uuids(bytes data not None, const uint8_t[::1] is_named not None):
+    """As archive.lookup.unhex_uuids."""
+    cdef bytes packed = PyBytes_FromStringAndSize(NULL, 16 * len(is_named))
+    cdef uint8_t *to = <uint8_t *>PyBytes_AS_STRING(packed)
+    cdef const uint8_t *text = <const uint8_t *>PyBytes_AS_STRING(data)
+    cdef const uint8_t *end = text + len(data)
+    cdef uint8_t high, low, seen = 0
+    cdef Py_ssize_t row, place
+    with nogil:
+        for row in range(is_named.shape[0]):
+            if not is_named[row]:
+                memset(to + 16 * row, 0, 16)
+                continue
+            if end - text < 36 or not text[8] == text[13] == text[18] == text[23] == c"-":
+                seen = 16
+                break
+            for place in range(16):
+                high, low = _DIGITS[text[_PAIRS[place]]], _DIGITS[text[_PAIRS[place] + 1]]
+                to[16 * row + place] = high << 4 | low
+                seen |= high | low
+            text += 36
+    return packed if seen < 16 and text == end else None
 
 
 def replay(

@@ -241,13 +241,14 @@ def fill(uint32_t[:, ::1] blocks not None, uint64 first, const uint64[::1] print
     cdef uint32_t bit
     cdef uint32_t *block
     assert blocks.shape[1] == FILTER_WORDS + 1
-    for place in range(prints.shape[0]):
-        state = prints[place]
-        assert _block_of(state, &shape) - first < <uint64>blocks.shape[0]
-        block = &blocks[_block_of(state, &shape) - first, 0]
-        for _ in range(FILTER_BITS_PER_KEY):
-            bit = _next_bit(&state)
-            block[bit >> 5] |= 1U << (bit & 31)
+    with nogil:
+        for place in range(prints.shape[0]):
+            state = prints[place]
+            assert _block_of(state, &shape) - first < <uint64>blocks.shape[0]
+            block = &blocks[_block_of(state, &shape) - first, 0]
+            for _ in range(FILTER_BITS_PER_KEY):
+                bit = _next_bit(&state)
+                block[bit >> 5] |= 1U << (bit & 31)
 
 
 def sift(array prints not None, array places not None, tuple described not None, uint8_t[::1] memory, read):

@@ -188,7 +188,7 @@ class Fetching:
 
         if not _is_snapshot(file.name):
             self.verifying.add(part)
-            self.run(chain(self.store.receive_file(part, file), self.machine.take_in()), done)
+            self.run(chain(self.store.receive_file(part, file), self.machine.take_in(waits=False)), done)
 
     def _wait_for_room(self, error: DiskFullError) -> None:
         logger.warning("no disk space for a peer's snapshot, will retry error=%s", error)

@@ -53,8 +53,11 @@ class StateMachine(Applying, Protocol):
         """The current state. Takes milliseconds, during which the loop waits."""
         ...
 
-    def take_in(self) -> Steps:
-        """Register files of a state that were fetched. Runs off the event loop, while the machine continues."""
+    def take_in(self, *, waits: bool = True) -> Steps:
+        """Register files of a state that were fetched. Runs off the event loop, while the machine continues.
+
+        waits: for all of them. Otherwise some may be left to a later call.
+        """
         ...
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:

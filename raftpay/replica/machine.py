@@ -148,9 +148,9 @@ class Machine:
         files = () if self._archive is None else self._archive.state_files
         return StateImage(self._ledger.image(), self.epoch, files)
 
-    def take_in(self) -> Iterator[None]:
+    def take_in(self, *, waits: bool = True) -> Iterator[None]:
         """Register fetched files of the state, before `load`. May run off the event loop."""
-        return iter(()) if self._archive is None else self._archive.take_in_fetched()
+        return iter(()) if self._archive is None else self._archive.take_in_fetched(waits=waits)
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:
         """Build the state from the chunks of an image. Changes nothing; may run off the event loop.

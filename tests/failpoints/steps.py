@@ -26,6 +26,7 @@ ACTS: Final = {
     "RealDisk._discard": "discard",
     "Archive.seal": "sealing",
     "Archive.take_in": "taking in",
+    "derive": "taking in",
     "Index._merge": "merging",
     "write_chunk": "fetch",
     "SnapshotStore.receive": "install",

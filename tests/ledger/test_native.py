@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from raftpay import native
-from raftpay.archive.lookup import put_cells
+from raftpay.archive.lookup import put_cells, unhex_uuids
 from raftpay.archive.parquet_file import packed_deltas
 from raftpay.ledger import (
     TIME_MAX,
@@ -215,6 +215,15 @@ def test_cells_of_any_width_are_put_into_rows_alike(width: int) -> None:
         put_cells(cells, expected, offset, width)
 
         assert compiled.tolist() == expected.tolist()
+
+
+def test_uuids_are_packed_alike_whichever_byte_is_wrong() -> None:
+    data, is_named = b"01234567-89ab-cdef-0f1e-2d3c4b5a6978" * 2, np.array([1, 0, 1], np.uint8)
+    changed = [data[:at] + bytes([code]) + data[at + 1 :] for at in range(len(data)) for code in range(256)]
+
+    for one in (data[:-1], data + b"0", data[:36], *changed):
+        assert native.sealing.unhex_uuids(one, is_named) == unhex_uuids(one, is_named), one
+    assert unhex_uuids(data, is_named)[:32].hex() == "0123456789abcdef0f1e2d3c4b5a6978" + "00" * 16
 
 
 def test_each_of_many_accounts_is_found_and_no_other() -> None:

@@ -91,7 +91,7 @@ class ListMachine:
     def image(self) -> ListImage:
         return ListImage(self._applied)
 
-    def take_in(self) -> Steps:
+    def take_in(self, *, waits=True) -> Steps:
         return iter(())
 
     def load(self, chunks: Iterable[bytes]) -> Callable[[], object]:

@@ -1,0 +1,100 @@
+"""Fetched segments are derived on other threads, with the same result and the same errors as without them."""
+
+import shutil
+import threading
+
+import pytest
+
+from raftpay.archive import ahead
+from raftpay.archive.history import SealedFiles
+from raftpay.archive.shelf import Shelf
+from raftpay.errors import CorruptionError, DiskFullError
+from raftpay.ledger.slices import at_once
+from raftpay.storage.disk import RealDisk
+from tests.archive.histories import run
+from tests.archive.test_segments import opened, sealed, segments
+
+ROWS = segments(8, *[30] * 9)
+IDS = {id_ for segment in ROWS for id_ in segment.cells.ids[:] + segment.failed if id_}
+
+
+@pytest.fixture
+def wiped(tmp_path):
+    """An archive without segments, into whose folder those of the leader have been fetched."""
+    for name in ("leader", "wiped"):
+        (tmp_path / name).mkdir()
+    sealed(RealDisk(tmp_path / "leader"), ROWS).close()
+    archive = opened(RealDisk(tmp_path / "wiped"))
+    shutil.copytree(tmp_path / "leader/archive", tmp_path / "wiped/archive", dirs_exist_ok=True)
+    yield archive
+    archive.close()
+    assert not deriving_threads()
+
+
+def deriving_threads():
+    return [thread for thread in threading.enumerate() if thread.name.startswith("raftpay deriving")]
+
+
+def assert_whole(archive):
+    own, leader = archive.disk.root / "index", archive.disk.root.with_name("leader") / "index"
+    assert sorted(file.name for file in own.iterdir()) == sorted(file.name for file in leader.iterdir())
+    assert all(file.read_bytes() == (leader / file.name).read_bytes() for file in own.glob("*.lookup"))
+    assert at_once(SealedFiles(archive).find(sorted(IDS))).keys() == IDS
+    assert not deriving_threads()
+
+
+def test_each_segment_is_read_once_and_by_another_thread(wiped, monkeypatch):
+    readers, read, may_read = [], Shelf.segment, threading.Event()
+
+    def watched(*arguments):
+        readers.append(threading.current_thread())
+        assert may_read.wait(60)
+        return read(*arguments)
+
+    monkeypatch.setattr(Shelf, "segment", watched)
+    run(wiped.take_in(waits=False))
+    run(wiped.take_in(waits=False))
+    assert wiped.segments == 0
+    may_read.set()
+    run(wiped.take_in())
+
+    assert len(readers) == len(ROWS)
+    assert threading.current_thread() not in readers
+    assert_whole(wiped)
+
+
+@pytest.mark.parametrize("step", ["publish", "publish_run"])
+def test_what_a_thread_could_not_write_is_made_in_turn(wiped, monkeypatch, step):
+    def fail(*_):
+        raise DiskFullError("no room")
+
+    monkeypatch.setattr(ahead, step, fail)
+
+    run(wiped.take_in())
+
+    assert_whole(wiped)
+
+
+def test_a_segment_with_other_rows_is_refused_and_can_be_fetched_again(wiped, tmp_path):
+    files = sorted((tmp_path / "wiped/archive").glob("*-transfers.parquet"))
+    changed = next(id_ for id_ in ROWS[4].cells.ids[:] if id_ and id_.isascii()).encode()
+    files[4].write_bytes(files[4].read_bytes().replace(changed, b"x" * len(changed)))
+
+    with pytest.raises(CorruptionError):
+        run(wiped.take_in_fetched())
+    assert wiped.segments == 4
+    shutil.copytree(tmp_path / "leader/archive", tmp_path / "wiped/archive", dirs_exist_ok=True)
+    run(wiped.take_in_fetched())
+
+    assert_whole(wiped)
+
+
+def test_the_log_may_overtake_a_fetch(wiped):
+    run(wiped.take_in(waits=False))
+
+    for segment in ROWS[:3]:
+        run(wiped.seal(segment))
+        assert not deriving_threads()
+    run(wiped.take_in())
+
+    assert_whole(wiped)
