@@ -26,6 +26,7 @@ from itertools import accumulate, pairwise
 from typing import Final, Self
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 from raftpay import native
@@ -50,8 +51,7 @@ class Kind(IntEnum):
     TARGET = 3
 
 
-@dataclass(frozen=True, slots=True)
-class Packed:
+class Packed(Struct, frozen=True, gc=False):
     """Texts as UTF-8. starts: None if each starts where the one before it ends."""
 
     data: bytes

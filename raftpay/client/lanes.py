@@ -348,14 +348,15 @@ class Lane(ABC, Generic[Share]):
     def _settle(self, shared: SharedRequest, response: RpcResponse) -> None:
         """Distribute the results to the calls, in the order in which their events were sent."""
         try:
-            spans = pairwise(accumulate(map(_count_of, shared.calls), initial=0))
-            shares = self._results(response, shared.event_count, spans)
+            count, calls = shared.event_count, shared.calls
+            spans = ((0, count),) if len(calls) == 1 else pairwise(accumulate(map(_count_of, calls), initial=0))
+            shares = self._results(response, count, spans)
         except ProtocolError as error:
             self._fail(shared, shared.effort.not_understood(f"the answer cannot be read: {error}"))
             return
-        for call, share in zip(shared.calls, shares, strict=True):
+        for place, call in enumerate(calls):
             if not call.done.done():
-                call.done.set_result(share)
+                call.done.set_result(shares[place])
 
     def _end(self, shared: SharedRequest) -> None:
         self._in_flight.pop(shared, None)

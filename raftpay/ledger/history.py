@@ -81,14 +81,12 @@ class History:
         reversed_ids: those among them of transactions whose legs are needed too.
         """
         books, transfers = self._books, self._books.transfers
-        for id_ in self._recalled:
-            books.failed_ids.pop(id_, None)
-        transfers.recalled.clear()
-        transfers.recalled_legs.clear()
-        transfers.reversed_amounts.recalled.clear()
-        books.pendings.recalled.clear()
-        self._recalled = {}
-        self._recalled = yield from self._find_forgotten(ids)
+        if self._recalled:
+            self._forget_recalled()
+        suspects = yield from self._sealed.may_contain(ids, segments=transfers.base_segment)
+        if not suspects:
+            return
+        self._recalled = yield from self._find_suspects(suspects)
         for id_, found in self._recalled.items():
             if isinstance(found, Movement):
                 transfers.recalled[id_] = found
@@ -101,6 +99,16 @@ class History:
                 transfers.recalled.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
         if books.forgets and transfers.recalled:
             yield from self._recall_outcomes([*transfers.recalled.values()])
+
+    def _forget_recalled(self) -> None:
+        books, transfers = self._books, self._books.transfers
+        for id_ in self._recalled:
+            books.failed_ids.pop(id_, None)
+        transfers.recalled.clear()
+        transfers.recalled_legs.clear()
+        transfers.reversed_amounts.recalled.clear()
+        books.pendings.recalled.clear()
+        self._recalled = {}
 
     def _recall_outcomes(self, rows: Sequence[Movement]) -> Slices[None]:
         """How these rows of dropped blocks have ended, or how much of them dropped blocks have sent back."""
@@ -157,10 +165,11 @@ class History:
 
     def _find_forgotten(self, ids: Sequence[str]) -> Slices[dict[str, Movement | FailedId]]:
         """What the sealed history has for these ids in dropped blocks."""
+        suspects = yield from self._sealed.may_contain(ids, segments=self._books.transfers.base_segment)
+        return (yield from self._find_suspects(suspects)) if suspects else {}
+
+    def _find_suspects(self, suspects: list[str]) -> Slices[dict[str, Movement | FailedId]]:
         books, transfers = self._books, self._books.transfers
-        suspects = yield from self._sealed.may_contain(ids, segments=transfers.base_segment)
-        if not suspects:
-            return {}
         # Recalled ids do not count as known: the next command may forget them during this read.
         known = (transfers.rows, books.failed_ids)
         unknown = [

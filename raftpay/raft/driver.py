@@ -75,13 +75,12 @@ class Driver:
         except Exception as error:  # noqa: BLE001  as in _step; asyncio would swallow some of them, OSError for one
             self.fail(error)
             return
-        if not self._is_step_due and self._has_work():
-            self._step_soon()
-
-    def _has_work(self) -> bool:
+        if self._is_step_due:
+            return
         journal, engine = self._journal, self._engine
         needs_sync = not self._is_syncing and journal.synced_index < journal.last_index
-        return needs_sync or engine.is_behind or engine.reads.is_waiting or self._waiters > 0
+        if needs_sync or self._waiters or engine.reads.is_waiting or engine.is_behind:
+            self._step_soon()
 
     def _step_soon(self) -> None:
         if not self._is_step_due:
@@ -143,11 +142,11 @@ class Driver:
             self.fail(error)
 
     def _synced(self, job: SyncJob) -> None:
-        self._journal.complete_sync(job)
-        self._on_fsync(job.took_s)
-        self.sync()
+        if self._journal.complete_sync(job) < self._journal.last_index:
+            self.sync()
         self._is_acknowledging = False
         self._engine.synced()
+        self._on_fsync(job.took_s)
 
     async def until(self, is_met: Callable[[], bool]) -> None:
         """Return once the condition is met; checked after every step. Raises LeadershipLostError if this node stops

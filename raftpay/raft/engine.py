@@ -145,9 +145,9 @@ class Engine:
         A follower leaves a few to the next tick, unless a read waits for them: together they take less time.
         """
         stock = self.stock
-        if self.applier.is_paused:
+        if stock.applied_index >= stock.commit_index or self.applier.is_paused:
             return False
-        return stock.applied_index < stock.commit_index and (
+        return (
             stock.role == LEADER
             or stock.applied_index < self.applier.due_index
             or self.reads.is_waiting
@@ -275,7 +275,7 @@ class Engine:
         before = self.stock.commit_index
         if commit_index > before:
             self.stock.commit_index = self.log.journal.committed_index = commit_index
-            if before < self.membership.index <= commit_index:
+            if before < self.log.configurations.index <= commit_index:
                 self._on_members()  # Members of earlier configurations are disconnected now.
 
     # ---- proposals --------------------------------------------------------------------------------------------------
@@ -291,9 +291,9 @@ class Engine:
         return self._add(REGULAR + payload, done)
 
     def _add(self, entry: bytes, done: Done) -> int:
-        index = self.last_index + 1
+        index = self.log.journal.last_index + 1
         # Not through stock's queue: if the process is delayed for a heartbeat, the command is stuck there (line 510).
-        self.log.add(entry, index, self.term)
+        self.log.add(entry, index, self.stock.term)
         self.applier.proposed(index, done)
         self._check_members()
         for peer in self.replication.connected():

@@ -155,9 +155,10 @@ class Membership:
 
     def reached_by_majority(self, own: int, others: Iterable[tuple[str, int]]) -> int:
         """The highest number that a majority of the voters has reached; those that do not count have 0."""
-        reached = [number for name, number in others if name in self._counted]
-        if self._counts_self:
-            reached.append(own)
+        reached = [own] if self._counts_self else []
+        for name, number in others:
+            if name in self._counted:
+                reached.append(number)
         needed = self._voters_count // 2 + 1
         reached.sort()
         return reached[-needed] if len(reached) >= needed else 0

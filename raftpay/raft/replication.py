@@ -212,8 +212,11 @@ class Replication:
         made_for = (first, journal.last_index, stock.term, stock.commit_index)
         if self._latest is None or self._latest[0] != made_for:
             entries = journal.entries(first, journal.last_index, bytes_max=self._options.append_bytes_max)
-            message = self._message(first - 1, [LogEntry(entry.index, entry.term, entry.payload) for entry in entries])
-            self._latest = made_for, message, sum(len(entry.payload) for entry in entries)
+            message, size = self._message(first - 1, []), 0
+            for entry in entries:
+                message.entries.append(LogEntry(entry.index, entry.term, entry.payload))
+                size += len(entry.payload)
+            self._latest = made_for, message, size
         return self._latest[1:]
 
     def question_for(self, peer: str) -> Outgoing:

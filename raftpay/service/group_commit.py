@@ -211,15 +211,14 @@ class GroupCommit:
         deadline = self._loop.time() + self._limits.request_timeout_s
         if self._deadline_timer is None:
             self._deadline_timer = self._loop.call_at(deadline, self._expire)
-        return QueuedWrite(call, request, deadline, is_single=is_single)
+        return QueuedWrite(call, request, deadline, is_single)
 
     # ---- into the log -----------------------------------------------------------------------------------------------
 
     def _has_room(self) -> bool:
         """Whether another command may be in flight. On a long link it need not wait for a whole round trip."""
-        pace = self._raft.pace
-        more = max(pace.round_trip_us, pace.distance_us) // ROUND_TRIP_STEP_US
-        return len(self._in_flight) < self._commit.commands_in_flight_max + more
+        more, pace = len(self._in_flight) + 1 - self._commit.commands_in_flight_max, self._raft.pace
+        return more <= 0 or more * ROUND_TRIP_STEP_US <= max(pace.round_trip_us, pace.distance_us)
 
     def _rest(self, seconds: float) -> None:
         """Let requests wait in the queue for so long, except for a few small ones."""
@@ -349,9 +348,10 @@ class GroupCommit:
         if not self.may_acknowledge():
             self._refuse(batch, LeadershipLostError("it is in the log, but another cluster may have replaced this one"))
             return
-        result: Results
-        for write, result in zip(batch, results, strict=True):
+        assert len(results) == len(batch)
+        for place, write in enumerate(batch):
             if write.call.is_open:
+                result: Results = results[place]
                 numbers = result.results
                 if isinstance(result, TransactionResults):
                     write.call.answer((result.timestamp, bytes(numbers), result.receipts))

@@ -199,14 +199,15 @@ def build_command(time: int, requests: list[CheckedRequest], *, version: int = C
 
     version: the newest that every member can apply.
     """
-    encoded, first = [], time
+    # Each nil takes one byte, and stands in for a request.
+    head = _encoder.encode((time, [None] * len(requests)))
+    parts: list[Buffer] = [bytes((version,)), head[: len(head) - len(requests)]]
     for request in requests:
-        own = request.encoded if request.encoded_at is None else request.encoded_at(first)
-        if request.by and version >= CALLERS_VERSION and memoryview(own)[0] == _BATCH_HEAD:
-            own = msgspec.Raw(b"".join((b"\x93", memoryview(own)[1:], request.by)))
-        encoded.append(own)
-        first += request.event_count
-    return bytes((version,)) + _encoder.encode((time, encoded))
+        own = memoryview(request.encoded if request.encoded_at is None else request.encoded_at(time))
+        is_signed = request.by and version >= CALLERS_VERSION and own[0] == _BATCH_HEAD
+        parts += (b"\x93", own[1:], request.by) if is_signed else (own,)
+        time += request.event_count
+    return b"".join(parts)
 
 
 def signed(request: CheckedRequest, name: str) -> CheckedRequest:

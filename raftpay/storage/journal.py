@@ -336,7 +336,8 @@ class Journal:
     def complete_sync(self, job: SyncJob) -> int:
         """Take the result of a finished job. Returns synced_index. Raises StorageError if it failed, which is final."""
         self._jobs.remove(job)
-        self._close_retired()
+        if self._retired or self._obsolete:
+            self._close_retired()
         if self._failure is not None:
             raise self._refusal()
         if not job.is_done:
