@@ -1,7 +1,7 @@
 """`python -m bench.versus PATH [WORK ...]`: the rows of `make bench` against those of another release, in turns.
 
-PATH has that release's source, compiled. Each side runs its own bench, client and three nodes. Exits with 1 if a row
-loses more than 5 %.
+PATH has that release's source, compiled. Each side runs its own bench, client and three nodes. The same code differs
+by a few percent from process to process, so each round starts them all anew. Exits with 1 if a row loses more than 5 %.
 """
 
 import argparse
@@ -19,15 +19,17 @@ from typing import Final
 HERE: Final = Path(__file__).resolve().parents[1]
 RATIO_MIN: Final = 0.95
 # Machines drift within seconds, so turns are short. One of bulk must still seal some segments.
-TURN_S: Final = 0.25
+TURN_S: Final = 0.4
 BULK_TURN_S: Final = 1.5
+BESIDE_TURN_S: Final = 3.0
 # Uses only what bench/ has had since ca7468e. A turn ends when the nodes have done what it left, such as sealing.
 _SIDE: Final = """
 import contextlib, io, json, pathlib, sys, time
 from bench.__main__ import BESIDE, WORKS, Schedule, loaded_cluster, measure_work
 from raftpay import native
 
-sys.modules[Schedule.__module__].WARM_UP_S = 0.05
+loads = sys.modules[Schedule.__module__]
+usual_s = loads.WARM_UP_S
 
 def used_s():
     return sum(cluster.wait_answer(name).usage.processor_s for name in cluster.names)
@@ -35,6 +37,8 @@ def used_s():
 with loaded_cluster(pathlib.Path(sys.argv[1], "cluster")) as cluster:
     print(json.dumps([native.IS_COMPILED, [*WORKS, *BESIDE]]), flush=True)
     for name, seconds in map(str.split, sys.stdin):
+        # Long enough for 64 clients to connect. A second process has the usual one, and must begin at the same time.
+        loads.WARM_UP_S = usual_s if name in BESIDE else 0.15
         with contextlib.redirect_stdout(io.StringIO()):
             figures = measure_work(name, {"": cluster}, float(seconds))
         before_s = -1.0
@@ -75,37 +79,48 @@ def side_of(source: Path) -> Iterator[Side]:
             yield Side(source, process)
 
 
-def compare(ours: Side, theirs: Side, work: str, seconds: float) -> bool:
-    """Prints the rows of this work. Returns whether they are fast enough."""
-    ours.rates, theirs.rates, is_kept = {}, {}, True
-    turn_s = BULK_TURN_S if "bulk" in work else TURN_S
-    for number in range(max(2, round(seconds / turn_s))):
+def compare(ours: Side, theirs: Side, work: str, seconds: float, *, first: int) -> dict[str, tuple[float, float]]:
+    """The mean rates of both sides in each row of this work. first: the number of the first turn."""
+    ours.rates, theirs.rates = {}, {}
+    turn_s = BESIDE_TURN_S if "beside" in work else BULK_TURN_S if "bulk" in work else TURN_S
+    for number in range(first, first + max(1, round(seconds / turn_s))):
         for side in (ours, theirs)[:: -1 if number % 2 else 1]:
             side.turn(work, turn_s)
-    for row, rates in ours.rates.items():
-        new, old = statistics.mean(rates), statistics.mean(theirs.rates[row])
-        differences = [one - other for one, other in zip(rates, theirs.rates[row], strict=True)]
-        error = statistics.stdev(differences) / len(rates) ** 0.5 / old
-        verdict = "" if new >= RATIO_MIN * old else "  short"
-        print(f"{row:<32}{new:>12,.0f}{old:>12,.0f}{new / old:>8.2f}{error:>16.2f}{verdict}", flush=True)
-        is_kept &= not verdict
-    return is_kept
+    return {row: (statistics.mean(rates), statistics.mean(theirs.rates[row])) for row, rates in ours.rates.items()}
+
+
+def print_row(row: str, rounds: list[tuple[float, float]]) -> bool:
+    """Returns whether it is fast enough."""
+    new, old = map(statistics.mean, zip(*rounds, strict=True))
+    error = statistics.stdev(one - other * new / old for one, other in rounds) / len(rounds) ** 0.5 / old
+    verdict = "" if new >= RATIO_MIN * old else "  short"
+    print(f"{row:<32}{new:>12,.0f}{old:>12,.0f}{new / old:>8.2f}{error:>16.2f}{verdict}")
+    return not verdict
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.versus", description=__doc__)
     parser.add_argument("path", type=Path, help="the source of the other release")
     parser.add_argument("work", nargs="*", help="which rows (all that both have)")
-    parser.add_argument("--seconds", type=float, default=15.0, help="of all turns of a row, on each side (15)")
+    parser.add_argument("--seconds", type=float, default=3.0, help="of a row in one round, on each side (3)")
+    parser.add_argument("--rounds", type=int, default=6, help="at least 2 (6)")
     given = parser.parse_args()
     if not (given.path / "bench").is_dir():
         parser.error(f"{given.path}: expected the folder of another release's source, with bench/ in it")
-    with side_of(HERE) as ours, side_of(given.path.resolve()) as theirs:
-        shared = [work for work in ours.works if work in theirs.works]
-        if unknown := sorted(set(given.work) - set(shared)):
-            parser.error(f"unknown work {', '.join(unknown)}: expected some of {', '.join(shared)}")
-        print(f"{'transfers/s':<32}{'this':>12}{'other':>12}{'ratio':>8}{'standard error':>16}")
-        verdicts = [compare(ours, theirs, work, given.seconds) for work in given.work or shared]
+    if given.rounds < 2:
+        parser.error(f"--rounds: found {given.rounds}, expected at least 2")
+    rows: dict[str, list[tuple[float, float]]] = {}
+    for number in range(given.rounds):
+        print(f"round {number + 1} of {given.rounds}", file=sys.stderr)
+        with side_of(HERE) as ours, side_of(given.path.resolve()) as theirs:
+            shared = [work for work in ours.works if work in theirs.works]
+            if unknown := sorted(set(given.work) - set(shared)):
+                parser.error(f"unknown work {', '.join(unknown)}: expected some of {', '.join(shared)}")
+            for work in given.work or shared:
+                for row, rates in compare(ours, theirs, work, given.seconds, first=number).items():
+                    rows.setdefault(row, []).append(rates)
+    print(f"{'transfers/s':<32}{'this':>12}{'other':>12}{'ratio':>8}{'standard error':>16}")
+    verdicts = [print_row(row, rounds) for row, rounds in rows.items()]
     return int(not all(verdicts))
 
 

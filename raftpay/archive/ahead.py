@@ -8,6 +8,7 @@ import os
 from collections import deque
 from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import partial
 from typing import Final
 
 from raftpay.archive.chain import Manifest, file_name, lookup_name
@@ -49,8 +50,8 @@ class Ahead:
         for manifest in manifests:
             if self._threads is None and isinstance(self._disk, RealDisk):
                 self._threads = ThreadPoolExecutor(_THREADS, "raftpay deriving")
-            work = self._threads and self._threads.submit(derive, self._disk, self._shelf, hasher, manifest)
-            self._waiting.append((manifest, work))
+            work = partial(derive, self._disk, self._shelf, hasher, manifest)
+            self._waiting.append((manifest, None if self._threads is None else self._threads.submit(work)))
 
     def ready(self, *, waits: bool) -> Iterator[Manifest]:
         """Takes out the first segments, as long as no thread works on them; with `waits`, all."""

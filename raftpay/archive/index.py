@@ -45,8 +45,6 @@ _LEVELS: Final = 8
 _END: Final = object()
 
 Found = TypeVar("Found")
-# If the runs were read in a job, is called in it with what they have, in any order: it saves its caller a second job.
-InJob = Callable[[list[Found]], None]
 # Reads a segment by its number. Raises CorruptionError.
 Source = Callable[[int], tuple[SegmentColumns, Manifest]]
 
@@ -138,7 +136,7 @@ class Index:
             found += yield from self._ask(partial(find, places), self.segments)
         return found
 
-    def walk(self, kind: Kind, key: str, among: range, count: int, in_job: InJob[int]) -> Slices[list[int]]:
+    def walk(self, kind: Kind, key: str, among: range, count: int) -> Slices[list[int]]:
         """The first so many of these ordinals, ascending or descending, that the key's fingerprint leads to."""
         prints = self.hasher.of(kind, Packed.of((key,)))
         (low, high), only = sorted((among[0], among[-1])), array("q", (0,))
@@ -148,11 +146,24 @@ class Index:
                 return []
             return list(islice(run.ordinals(prints[0], among), count))
 
-        return sorted((yield from self._ask(walk, self.segments, in_job)), reverse=among.step < 0)[:count]
+        return sorted((yield from self._ask(walk, self.segments)), reverse=among.step < 0)[:count]
 
-    def _ask(
-        self, ask: Callable[[Run], Iterable[Found]], segments: int, in_job: InJob[Found] | None = None
-    ) -> Slices[list[Found]]:
+    def try_few(self, kind: Kind, key: str, among: range, count_max: int) -> list[int] | None:
+        """All that `walk` would give, within one piece of work of `Reading`. None if they are more than so many, or a
+        filter is corrupt. Raises PageDamagedError. Damage is left to `walk`.
+        """
+        data, only = key.encode(), array("q", (0,))
+        found: list[int] = []
+        prints = self.hasher.of(kind, Packed(data, array("q", (len(data),))))
+        for run in self.runs:
+            # Most keys are in the oldest run, and a block of its filter costs as much as a leaf.
+            if not run.head.first or run.sift(prints, only):
+                found += islice(run.ordinals(prints[0], among), count_max + 1)
+                if len(found) > count_max or run.has_bad_filter:
+                    return None
+        return found
+
+    def _ask(self, ask: Callable[[Run], Iterable[Found]], segments: int) -> Slices[list[Found]]:
         """What the runs say that begin within the first so many segments, in any order."""
 
         def ask_all() -> tuple[list[Found], list[Run], list[Run]]:
@@ -166,8 +177,6 @@ class Index:
             for run in met:
                 self.damaged.add(run.name)
                 self._met.add(run.name)
-            if in_job is not None and self._reading.may_wait:
-                in_job(found)
             return found, unread, met
 
         found, unread, met = yield from self._reading.do(ask_all)

@@ -7,7 +7,7 @@ identified here by their place in the segment, from 0.
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -33,6 +33,7 @@ _BY_ROW: Final = {
 # For each row: as many as the ends of texts take.
 _DENSE_BYTES: Final = 4
 _NO_UUID: Final = "0" * 2 * UUID_BYTES
+_NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
 _TWO_ENDS: Final = struct.Struct("<II")
 _REFUSAL: Final = struct.Struct("<HH")
 
@@ -47,6 +48,13 @@ class Lookup:
         # Not the texts that only a few rows have: where those are cannot be guessed.
         sections = (found for name, found in self.header.sections.items() if name in _BY_ROW)
         self._by_row = [found for found in sections if found.size and found.size >= _DENSE_BYTES * len(self)]
+        # The columns of texts that are not all empty: where the texts and their ends start.
+        found = self.header.sections
+        self._varying = [
+            (column.name, self._start + found[column.plural].start, self._start + ends.start)
+            for column in COLUMNS
+            if column.name != "caller" and (ends := found.get(f"{column.name}_ends")) is not None and ends.size
+        ]
         # Those that have been read, by number.
         self._caller_names: dict[int, str] = {}
         stored = zip(tables_of(self.header.manifest.version)[0].numbers, self.header.fields, strict=True)
@@ -63,6 +71,30 @@ class Lookup:
         self._pages.read_ahead(
             self._start + section.start + section.size * place // rows for section in self._by_row for place in places
         )
+
+    def row(self, place: int) -> dict[str, Any]:  # Any: numbers or texts, as the column says
+        """All cells of one transfer, as the other methods give them, for which the disk is asked only twice."""
+        sections, width, start = self.header.sections, self.header.row_bytes, self._start
+        spans = [(width, start + sections["rows"].start + place * width)]
+        if self.header.has_uuids:
+            spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
+        # A text starts where the one before it ends; the very first has none before it.
+        spans += [(8, ends + 4 * place - 4) if place else (4, ends) for _, _, ends in self._varying]
+        pieces = iter(self._pages.pieces(spans))
+        row, cells = int.from_bytes(next(pieces), "little"), dict(_NO_TEXTS)
+        for name, (shift, mask, least) in self._bits.items():
+            cells[name] = (row >> shift & mask) + least
+        if self.header.has_uuids:
+            cells["id"] = _uuid_of(next(pieces).hex())
+        spans = []
+        for _, texts, _ in self._varying:
+            first, last = _TWO_ENDS.unpack(next(pieces).rjust(_TWO_ENDS.size, b"\0"))
+            spans.append((last - first, texts + first))
+        for at, text in enumerate(self._pages.pieces(spans)):
+            cells[self._varying[at][0]] = text.decode()
+        if self.header.manifest.version >= CALLERS_VERSION:
+            cells["caller"] = self._callers((place,))[0]
+        return cells
 
     # ---- numbers
 
@@ -133,7 +165,7 @@ class Lookup:
                 if text == _NO_UUID and self._has_no_id(place):
                     found.append("")
                 else:
-                    found.append(f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}")
+                    found.append(_uuid_of(text))
         return found
 
     def _has_no_id(self, place: int) -> bool:
@@ -247,6 +279,10 @@ class Lookup:
         found = self.header.sections[section]
         assert offset + size <= found.size, (section, offset, size, found)
         return self._pages.read(size, self._start + found.start + offset) if size else b""
+
+
+def _uuid_of(digits: str) -> str:
+    return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
 def _runs(places: Sequence[int]) -> Iterator[Sequence[int]]:

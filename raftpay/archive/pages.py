@@ -6,6 +6,7 @@ reading. Offsets do not count the crcs. This module does not know what the bytes
 """
 
 import struct
+from array import array
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -116,6 +117,30 @@ class PagedFile:
         count = -(-(start + size) // CONTENT_BYTES)
         return self.pages(first, count)[start : start + size]
 
+    def pieces(self, spans: Iterable[tuple[int, int]]) -> list[bytes]:
+        """What `read` gives for each size and offset, past the cache. The disk reads them all at once."""
+        if self._first_crc is None:
+            self.pages(0)
+        numbers: list[int] = []
+        cuts: list[slice] = []
+        for size, offset in spans:
+            start = len(numbers) * CONTENT_BYTES + offset % CONTENT_BYTES
+            cuts.append(slice(start, start + size))
+            if size:
+                numbers += range(offset // CONTENT_BYTES, (offset + size - 1) // CONTENT_BYTES + 1)
+        offsets = array("q", [number * PAGE_BYTES for number in numbers])
+        data = memoryview(self._reading.gather(self._file, offsets, PAGE_BYTES))
+        content = b"".join([self._content(data, place, number) for place, number in enumerate(numbers)])
+        return [content[cut] for cut in cuts]
+
+    def _content(self, data: memoryview, place: int, number: int) -> memoryview:
+        """Of the page at this place in the data, which has that number in the file."""
+        start = place * PAGE_BYTES
+        content, crc = data[start : start + CONTENT_BYTES], data[start + CONTENT_BYTES : start + PAGE_BYTES]
+        if crc != _CRC.pack(_crc_of(content, number, self._first_crc or 0)):
+            raise PageDamagedError(self._file.name, number)
+        return content
+
     def read_ahead(self, offsets: Iterable[int]) -> None:
         self._reading.read_ahead(self._file, (offset // CONTENT_BYTES * PAGE_BYTES for offset in offsets))
 
@@ -134,16 +159,9 @@ class PagedFile:
                 return one
         view, parts = memoryview(data), []
         for place in range(count):
-            page = view[place * PAGE_BYTES : (place + 1) * PAGE_BYTES]
-            number = first + place
-            if len(page) < PAGE_BYTES:
-                raise PageDamagedError(self._file.name, number)
-            content, crc = page[:CONTENT_BYTES], _CRC.unpack_from(page, CONTENT_BYTES)[0]
-            if _crc_of(content, number, self._first_crc or 0) != crc:
-                raise PageDamagedError(self._file.name, number)
-            if number == 0:
-                self._first_crc = crc
-            parts.append(content)
+            parts.append(self._content(view, place, first + place))
+            if first + place == 0:
+                self._first_crc = _CRC.unpack_from(view, CONTENT_BYTES)[0]
         return parts[0].tobytes() if count == 1 else b"".join(parts)
 
     def close(self) -> None:

@@ -196,11 +196,13 @@ class History:
         return (yield from self._end_before(time_from)), (yield from self._end_before(time_to + 1))
 
     def _end_before(self, time: int) -> Slices[int]:
-        end = self._recent.end_before(time)
         base, first = self._books.transfers.base, self._books.transfers.first_number
+        if time <= 0:
+            return first
+        end = self._recent.end_before(time)
         if end is not None:
             return end
-        return first if base == first or time <= 0 else min(base, (yield from self._sealed.end_before(time)))
+        return first if base == first else min(base, (yield from self._sealed.end_before(time)))
 
     def rows(self, query: RowQuery) -> Slices[list[Movement]]:
         """The matching rows, sealed and recent."""

@@ -145,6 +145,10 @@ cdef inline int _shorten(array column, Py_ssize_t count) except -1:
     return 0
 
 
+cdef extern from "<string.h>":
+    void *memmem(const void *data, size_t size, const void *part, size_t part_size) noexcept nogil
+
+
 @cython.final
 cdef class Texts:
     """A column of texts. Behaves like a list of str, as far as the ledger uses one.
@@ -280,6 +284,29 @@ cdef class Texts:
     def ends(self):
         """Where each text ends in `utf8`."""
         return self._ends[:]
+
+    def places_with(self, bytes part not None, bint is_whole):
+        """The places of the texts that contain this one, which is not empty; or that equal it."""
+        cdef const char *data = PyByteArray_AS_STRING(self._data)
+        cdef const char *hit
+        cdef Py_ssize_t size = len(part), at = 0, place = 0, high, middle
+        cdef list found = []
+        assert size
+        while at < self._size:
+            hit = <const char *>memmem(data + at, self._size - at, <const char *>part, size)
+            if hit == NULL:
+                break
+            at, high = hit - data, len(self) - 1
+            while place < high:
+                middle = (place + high) // 2
+                if self.end(middle) <= at:
+                    place = middle + 1
+                else:
+                    high = middle
+            if at + size <= self.end(place) and (not is_whole or self.span(place).size == size):
+                found.append(place)
+            at = self.end(place)
+        return found
 
     def lengths(self):
         """How many characters each text has."""

@@ -337,16 +337,3 @@ def gather(int descriptor, array offsets not None, Py_ssize_t size, bint may_wai
             if is_whole and not is_read[place]:
                 is_whole = read_waiting(descriptor, to + place * size, size, offset[place])
     return data if is_whole else None
-
-
-def equal(bytes data not None, array ends not None, bytes wanted not None):
-    """The places of the texts that equal this one."""
-    cdef const int64 *end = _ends_in(data, ends)
-    cdef const char *text = data
-    cdef Py_ssize_t place, start = 0, size = len(wanted)
-    cdef list found = []
-    for place in range(len(ends)):
-        if end[place] - start == size and not memcmp(text + start, PyBytes_AS_STRING(wanted), size):
-            found.append(place)
-        start = end[place]
-    return found

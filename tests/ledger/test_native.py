@@ -226,6 +226,17 @@ def test_uuids_are_packed_alike_whichever_byte_is_wrong() -> None:
     assert unhex_uuids(data, is_named)[:32].hex() == "0123456789abcdef0f1e2d3c4b5a6978" + "00" * 16
 
 
+def test_texts_are_found_whole_or_in_part_and_never_across_two() -> None:
+    dice = Random(1)
+    for count in (0, 1, 2, 3, 50):
+        texts = ["".join(dice.choices("aä", k=dice.randrange(5))) for _ in range(count)]
+        for part in ("a", "ä", "aa", "aä", "äaä", "aaaaa"):
+            found = [joined_texts([texts]).places_with(part.encode(), is_whole) for is_whole in (True, False)]
+
+            assert found[0] == [place for place, text in enumerate(texts) if part == text]
+            assert found[1] == [place for place, text in enumerate(texts) if part in text]
+
+
 def test_each_of_many_accounts_is_found_and_no_other() -> None:
     ledger, names = Ledger(), [f"a{number}" for number in range(20_000)]
     ledger.apply(Command(1, [CreateAccounts([Account(name, "EUR") for name in ("bank", *names)])]))
