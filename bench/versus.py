@@ -24,7 +24,7 @@ BULK_TURN_S: Final = 1.5
 BESIDE_TURN_S: Final = 3.0
 # Uses only what bench/ has had since ca7468e. A turn ends when the nodes have done what it left, such as sealing.
 _SIDE: Final = """
-import contextlib, io, json, pathlib, sys, time
+import contextlib, gc, io, json, pathlib, sys, time
 from bench.__main__ import BESIDE, WORKS, Schedule, loaded_cluster, measure_work
 from raftpay import native
 
@@ -39,6 +39,9 @@ with loaded_cluster(pathlib.Path(sys.argv[1], "cluster")) as cluster:
     for name, seconds in map(str.split, sys.stdin):
         # Long enough for 64 clients to connect. A second process has the usual one, and must begin at the same time.
         loads.WARM_UP_S = usual_s if name in BESIDE else 0.15
+        # Else a full collection of earlier turns' garbage would fall into one turn, and take a tenth of it.
+        gc.collect()
+        gc.freeze()
         with contextlib.redirect_stdout(io.StringIO()):
             figures = measure_work(name, {"": cluster}, float(seconds))
         before_s = -1.0

@@ -9,6 +9,7 @@ The format: https://parquet.apache.org/docs/file-format/ (numbers in comments ar
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 import numpy as np
@@ -82,15 +83,28 @@ class _TextColumn:
 
     def __init__(self, texts: Sequence[str]) -> None:
         self._texts, self._utf8 = texts, utf8_of(texts)
-        self._starts = np.append(0, ends_of(texts))
+        self._starts = np.append(0, ends_of(texts)) if self._utf8 else None
 
     def page(self, rows: slice) -> _Page:
+        if self._starts is None:
+            return _page_without_texts(rows.stop - rows.start)
         starts = self._starts[rows.start : rows.stop + 1]
-        cells = _packed(np.diff(starts).astype("<i4")) + self._utf8[starts[0] : starts[-1]]
-        data = zstd.compress(cells, _ZSTD_LEVEL)
-        assert zstd.decompress(data) == cells, "compressed texts differ from those given: this machine's memory fails"
-        head = _page_head(self.encoding, len(starts) - 1, len(cells), len(data))
-        return _Page(head + data, len(starts) - 1, len(head) + len(cells), *extremes_of(self._texts, rows))
+        utf8 = memoryview(self._utf8)[starts[0] : starts[-1]]
+        return _page_of_texts(np.diff(starts).astype("<i4"), utf8, extremes_of(self._texts, rows))
+
+
+def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:
+    cells = _packed(lengths) + utf8
+    data = zstd.compress(cells, _ZSTD_LEVEL)
+    assert zstd.decompress(data) == cells, "compressed texts differ from those given: this machine's memory fails"
+    head = _page_head(_TextColumn.encoding, len(lengths), len(cells), len(data))
+    return _Page(head + data, len(lengths), len(head) + len(cells), *extremes)
+
+
+@lru_cache(maxsize=2)
+def _page_without_texts(count: int) -> _Page:
+    """Most ledgers leave some columns empty."""
+    return _page_of_texts(np.zeros(count, "<i4"), b"", (b"", b""))
 
 
 def _page_head(encoding: Value, count: int, size_unpacked: int, size: int) -> bytes:

@@ -48,6 +48,7 @@ Answer = tuple[Any, ...]
 Spans = Iterable[tuple[int, int]]
 # What a lane gives each of its calls.
 Share = TypeVar("Share")
+_ARRAY_OF_ONE: Final = join_events((), 1)
 _count_of: Final = attrgetter("batch.count")
 
 
@@ -91,6 +92,9 @@ class SharedRequest(Struct, eq=False):
 
     def joined(self) -> bytes:
         """The events for the next attempt. Raises ClientError, which nobody is told, if all callers have given up."""
+        if len(self.calls) == 1 and (call := self.calls[0]).batch.count == 1 and not call.done.done():
+            self.event_count = 1
+            return _ARRAY_OF_ONE + call.batch.body
         event_count, bodies = 0, []
         for call in self.calls:
             if not call.done.done():
@@ -423,6 +427,8 @@ class EventLane(Lane[Answer]):
         timestamp, numbers = decode_value(self._operation.reply_decoder, response.result)
         if len(numbers) != count:
             raise ProtocolError(f"{len(numbers)} results came for {count} events")
+        if count == 1:
+            return [(timestamp, numbers)]
         return [(timestamp + start, numbers[start:end]) for start, end in spans]
 
 

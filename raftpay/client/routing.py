@@ -13,7 +13,7 @@ One Effort is one request over all its attempts; attempts.py carries out its dec
 
 import random
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Container, Callable, Sequence
 from enum import Enum
 from typing import Final
 
@@ -132,7 +132,7 @@ class Router:
             for go_on in waiting:
                 go_on()
 
-    def choose(self, tried: set[str], *, wants_leader: bool) -> str | None:
+    def choose(self, tried: Container[str], *, wants_leader: bool) -> str | None:
         """The next address for a request that has tried those in `tried`, or None if it has tried all."""
         if wants_leader and self.leader is not None and self.leader not in tried:
             return self.leader
@@ -191,6 +191,21 @@ class Effort:
     aimed: the only address to ask; such a request is sent once, and that node's reply is final.
     """
 
+    # How long a node may hold back its response.
+    wait_s = 0.0
+    # It ended because a node will never take the request as it is. A part of it may be acceptable.
+    is_rejected = False
+    # Asked since the last pause.
+    _tried: frozenset[str] = frozenset()
+    # Some node has understood the request, though it could not answer.
+    _is_known = False
+    _pauses = 0
+    # Every node has said that it does not lead, or was unreachable, and the next round has not begun.
+    _is_between_rounds = False
+    # The last problem, for the error that ends the effort.
+    _problem = ""
+    _passed_over = ""
+
     def __init__(
         self, method: str, kind: Kind, router: Router, *, wants_leader: bool, aimed: str | None = None
     ) -> None:
@@ -202,27 +217,13 @@ class Effort:
         self._aimed = aimed
         # The address of the current or the next attempt.
         self.address: str = aimed or (wants_leader and router.leader) or self._any_address()
-        # How long a node may hold back its response.
-        self.wait_s = 0.0
         # An attempt was written and its response is awaited.
         self._is_open = False
         # An attempt succeeded, or ended without a response, or with one that leaves the outcome open.
         self._is_uncertain = False
         # The latest reply said that its attempt had no effect.
         self._was_refused = False
-        # It ended because a node will never take the request as it is. A part of it may be acceptable.
-        self.is_rejected = False
-        # Asked since the last pause.
-        self._tried: set[str] = set()
-        # Some node has understood the request, though it could not answer.
-        self._is_known = False
         self._attempts = 0
-        self._pauses = 0
-        # Every node has said that it does not lead, or was unreachable, and the next round has not begun.
-        self._is_between_rounds = False
-        # The last problem, for the error that ends the effort.
-        self._problem = ""
-        self._passed_over = ""
 
     @property
     def may_have_happened(self) -> bool:
@@ -350,12 +351,12 @@ class Effort:
         return GiveUp(OutcomeUnknown(found, f"{which} may have happened: send it again, with the same ids"))
 
     def _elsewhere(self) -> Retry:
-        self._tried.add(self.address)
+        self._tried |= {self.address}
         untried = self.router.choose(self._tried, wants_leader=self._wants_leader)
         if untried is not None:
             self.address = untried
             return Retry(0.0)
-        self._tried.clear()
+        self._tried = frozenset()
         self.address = self._any_address()
         self._is_between_rounds = True
         longest_s = SEARCH_PAUSE_S_MAX if self._pauses < ELECTION_PAUSES else OUTAGE_PAUSE_S_MAX

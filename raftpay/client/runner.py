@@ -110,8 +110,10 @@ class Runner:
     def _call_soon(self, callback: Callable[[], None]) -> None:
         loop = self._loop
         if loop is not None and self._process == os.getpid():
-            with contextlib.suppress(RuntimeError):  # it has been closed meanwhile
+            try:
                 loop.call_soon_threadsafe(callback)
+            except RuntimeError:
+                return  # It has been closed meanwhile.
 
     def _refuse_all(self, problem: str = "") -> None:
         with contextlib.suppress(IndexError):
@@ -151,14 +153,17 @@ class Runner:
             await asyncio.gather(*late, return_exceptions=True)
 
     def _take(self) -> None:
-        with contextlib.suppress(IndexError):
-            while self._loop is not None:
-                if (job := self._inbox.popleft()) is None:
-                    self._loop = None
-                    # Calls that were started just now take their first step before the connections close.
-                    asyncio.get_running_loop().call_soon(self._stopping.set_result, None)
-                else:
-                    job.start()
+        while self._inbox and self._loop is not None:
+            try:
+                job = self._inbox.popleft()
+            except IndexError:
+                return  # Refused by a caller that could not start a thread.
+            if job is None:
+                self._loop = None
+                # Calls that were started just now take their first step before the connections close.
+                asyncio.get_running_loop().call_soon(self._stopping.set_result, None)
+            else:
+                job.start()
 
 
 class _Errand(Generic[T]):

@@ -136,6 +136,8 @@ cdef inline int _append(array column, Cell cell) except -1:
         _reserve(column, 1)
     set_size(column, size + 1)
     (<Cell *>column.data.as_voidptr)[size] = cell
+    # A row is written to more columns than the processor follows by itself.
+    prefetch(<char *>column.data.as_voidptr + size * sizeof(Cell) + 256)
     return 0
 
 

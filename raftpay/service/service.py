@@ -77,7 +77,8 @@ class Service:
         read: returns the decoded request; may raise ProtocolError. Called last, so that a follower does not decode a
             batch that it cannot accept.
         """
-        caller = current(call.caller, self._ledger.access)
+        access = self._ledger.access
+        caller = current(call.caller, access) if access else call.caller
         if operation not in caller.operations:
             role = f"may not call {operation.name}: that requires the role {operation.role.value}"
             code = FORBIDDEN if caller.operations and caller is not STRANGER else BAD_TOKEN
