@@ -216,7 +216,7 @@ def refill(old: Ledger, name: str) -> None:
     seconds, used_s = old.start(name)
     say(
         f"a wiped node fetches {megabytes:,.0f} MB in {seconds:.0f} s, with {used_s:.0f} s of its processor: "
-        f"{megabytes / used_s:.0f} MB for each of those (fetch_rate_bytes_max allows {limit:.0f} MB/s)"
+        f"{megabytes / seconds / limit:.2f} of the {limit:.0f} MB/s that fetch_rate_bytes_max allows"
     )
 
 
