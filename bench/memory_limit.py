@@ -1,9 +1,9 @@
-"""A limit on the memory of one process, for bench.history."""
+"""A limit on the memory of one process, and what the page cache has, for bench.history."""
 
 import os
 import resource
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftpay.storage.system import drop_cached
@@ -50,3 +50,10 @@ def leave_page_cache(folder: Path) -> None:
         if path.is_file():
             with path.open("rb") as file:
                 drop_cached(file.fileno(), 0, 0)
+
+
+def enter_page_cache(folder: Path) -> None:
+    """Have the kernel keep these files, as far as it has room."""
+    for path in folder.iterdir():
+        with suppress(FileNotFoundError):
+            path.read_bytes()

@@ -1,14 +1,12 @@
 """Derives the files of fetched segments on other threads, before it is their turn to count.
 
-The thread that also verifies and merges could not keep up with the link. This is only a head start: `Archive` uses the
-files that it finds and makes the others, so it meets any error itself.
+The thread that also verifies and merges could not keep up with the link. `Archive` then finds the files and uses them.
 """
 
 import os
 from collections import deque
 from collections.abc import Iterable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from functools import partial
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final
 
 from raftpay.archive.chain import Manifest, file_name, lookup_name
@@ -21,8 +19,11 @@ from raftpay.archive.shelf import Shelf
 from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.files import finish
 
-# Each holds a segment in memory. One processor is left for receiving and merging.
-_THREADS: Final = max(1, min(3, (os.cpu_count() or 1) - 1))
+_PROCESSORS: Final = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+# Each holds a segment in memory. More would wait for the interpreter.
+_THREADS: Final = min(3, _PROCESSORS)
+# A start derives those that a stop has left, before the node listens.
+_WAITING_MAX: Final = 8
 
 
 def derive(disk: Disk, shelf: Shelf, hasher: Hasher, manifest: Manifest) -> None:
@@ -40,28 +41,33 @@ class Ahead:
     def __init__(self, disk: Disk, shelf: Shelf) -> None:
         self._disk, self._shelf = disk, shelf
         self._threads: ThreadPoolExecutor | None = None
-        self._waiting: deque[tuple[Manifest, Future[None] | None]] = deque()
+        self._waiting: deque[tuple[Manifest, Future[None]]] = deque()
 
     @property
     def last(self) -> Manifest | None:
         return self._waiting[-1][0] if self._waiting else None
 
-    def begin(self, manifests: Iterable[Manifest], hasher: Hasher) -> None:
-        for manifest in manifests:
-            if self._threads is None and isinstance(self._disk, RealDisk):
-                self._threads = ThreadPoolExecutor(_THREADS, "raftpay deriving")
-            work = partial(derive, self._disk, self._shelf, hasher, manifest)
-            self._waiting.append((manifest, None if self._threads is None else self._threads.submit(work)))
+    def ready(self, manifests: Iterable[Manifest], hasher: Hasher, *, waits: bool) -> Iterator[Manifest]:
+        """Begins with these segments, which follow `last`, and takes out the first ones as they are derived.
 
-    def ready(self, *, waits: bool) -> Iterator[Manifest]:
-        """Takes out the first segments, as long as no thread works on them; with `waits`, all."""
-        while self._waiting:
-            manifest, work = self._waiting[0]
-            if work is not None and not wait([work], None if waits else 0).done:
-                return
-            self._waiting.popleft()
+        waits: for all. Otherwise only while there are too many. Raises what `derive` has raised for the next one.
+        """
+        for manifest in manifests:
+            if not isinstance(self._disk, RealDisk):
+                yield manifest
+                continue
+            self._threads = self._threads or ThreadPoolExecutor(_THREADS, "raftpay deriving")
+            self._waiting.append((manifest, self._threads.submit(derive, self._disk, self._shelf, hasher, manifest)))
+            yield from self._derived(_WAITING_MAX)
+        yield from self._derived(0 if waits else _WAITING_MAX)
+        if not self._waiting:
+            self.stop()
+
+    def _derived(self, waiting_max: int) -> Iterator[Manifest]:
+        while self._waiting and (len(self._waiting) > waiting_max or self._waiting[0][1].done()):
+            manifest, work = self._waiting.popleft()
+            work.result()
             yield manifest
-        self.stop()
 
     def stop(self) -> None:
         """Forget the segments, and return when no thread writes any more."""

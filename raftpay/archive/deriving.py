@@ -1,7 +1,7 @@
 """Derives from sealed segments what makes them quick to search: their lookup files and the runs of the index.
 
-`Archive` does that for one segment after the other while a node runs. `derive_all` does it for a whole history on all
-processors, before an archive is opened: a restore would otherwise spend most of its time on it.
+`Archive` does that while a node runs. `derive_all` does it for a whole history on all processors, before an archive is
+opened: a restore would otherwise spend most of its time on it.
 """
 
 import os

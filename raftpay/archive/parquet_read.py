@@ -53,26 +53,27 @@ def columns_of(data: bytes, footer: Fields, table: Table, rows: range) -> Column
             page = data[reader.at : reader.at + size]
             if name in texts:
                 _add_texts(texts[name], zstd.decompress(page), count)
+            elif numbers[name].dtype == np.int64:
+                _unpack(page, numbers[name][done : done + count])
             else:
-                # Sums of 32 bits wrap around.
-                numbers[name][done : done + count] = _unpacked(page, count)[0]
+                _unpack(page, cells := np.empty(count, np.int64))
+                numbers[name][done : done + count] = cells  # Sums of 32 bits wrap around.
         done += count
     if done != len(rows) or not np.array_equal(numbers.pop("row"), np.arange(rows.start, rows.stop)):
         raise ValueError(f"it does not have the rows {rows.start} to {rows.stop - 1} in order")
     return Columns(table, rows.start, texts, numbers)
 
 
-def _unpacked(page: bytes, count: int) -> tuple[Ints, int]:
-    """The numbers at the start of the page, and where they end."""
+def _unpack(page: bytes, cells: Ints) -> int:
+    """Fills the cells with the numbers at the start of the page. Returns where they end."""
     reader = Reader(page, 0)
-    if (reader.varint(), reader.varint(), reader.varint()) != (128, 4, count):
+    if (reader.varint(), reader.varint(), reader.varint()) != (128, 4, len(cells)):
         raise ValueError("a page has other blocks than expected")
-    cells = np.empty(count, np.int64)
     cells[0] = reader.zigzag()
-    return cells, native.sealing.unpack_deltas(page, reader.at, cells)
+    return native.sealing.unpack_deltas(page, reader.at, cells)
 
 
 def _add_texts(texts: list[str], page: bytes, count: int) -> None:
-    lengths, start = _unpacked(page, count)
+    start = _unpack(page, lengths := np.empty(count, np.int64))
     assert isinstance(texts, native.Texts)
     texts.extend_utf8(page[start:], array("q", np.cumsum(lengths).tobytes()))

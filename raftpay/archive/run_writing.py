@@ -155,7 +155,7 @@ class _LevelWriter:
 
     def add(self, entries: Entries) -> Entries:
         """Returns the first entry of each page that is complete now."""
-        held = _joined((self._held, entries))
+        held = _joined((self._held, entries)) if len(self._held) else entries
         assert len(held) <= self.left, "the run has more entries than its head says"
         count = len(held) if len(held) == self.left else len(held) - len(held) % PAGE_ENTRIES
         pages = np.zeros((-(-count // PAGE_ENTRIES), PAGE_BYTES), np.uint8)

@@ -48,9 +48,8 @@ class Following:
         leader, term = self._stock.leader, self._stock.term
         assert leader is not None
         if not self._is_of(leader, term):
-            self.leader, self.term = leader, term
             self.index = self._acknowledged_index = 0
-        self.index = max(self.index, index)
+        self.leader, self.term, self.index = leader, term, max(self.index, index)
 
     def _is_of(self, leader: str | None, term: int) -> bool:
         """Whether that leader's messages have shown it, in that term: another leader may have another log."""

@@ -14,7 +14,7 @@ from raftpay.storage.disk import RealDisk
 from tests.archive.histories import run
 from tests.archive.test_segments import opened, sealed, segments
 
-ROWS = segments(8, *[30] * 9)
+ROWS = segments(8, *[30] * 8)
 IDS = {id_ for segment in ROWS for id_ in segment.cells.ids[:] + segment.failed if id_}
 
 
@@ -64,12 +64,20 @@ def test_each_segment_is_read_once_and_by_another_thread(wiped, monkeypatch):
 
 
 @pytest.mark.parametrize("step", ["publish", "publish_run"])
-def test_what_a_thread_could_not_write_is_made_in_turn(wiped, monkeypatch, step):
-    def fail(*_):
+def test_a_threads_error_is_raised_and_ends_the_work_until_the_next_call(wiped, monkeypatch, step):
+    tried = []
+
+    def fail(*arguments):
+        tried.append(arguments)
         raise DiskFullError("no room")
 
-    monkeypatch.setattr(ahead, step, fail)
-
+    with monkeypatch.context() as patched:
+        patched.setattr(ahead, step, fail)
+        patched.setattr(ahead, "_WAITING_MAX", 2)
+        with pytest.raises(DiskFullError):
+            run(wiped.take_in(waits=False))
+    assert (wiped.segments, deriving_threads()) == (0, [])
+    assert len(tried) <= 3
     run(wiped.take_in())
 
     assert_whole(wiped)

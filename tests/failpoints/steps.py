@@ -56,8 +56,8 @@ class Failpoints:
         self._done = set(done.read_text().splitlines())
         # Held from the first end on: until the signal takes effect, other threads come to steps, too.
         self._ending = threading.Lock()
-        # Of each act the frame that was under way last, and how often it came to each of its steps.
-        self._counts: dict[str, tuple[FrameType, dict[str, int]]] = {}
+        # Of each act and thread the latest frame, and how often it came to each of its steps.
+        self._counts: dict[tuple[str, int], tuple[FrameType, dict[str, int]]] = {}
 
     def reached(self, what: str, name: str) -> None:
         """The process is about to do this to the file: it ends here, the first time that it comes to such a step."""
@@ -72,9 +72,10 @@ class Failpoints:
         if not self._is_thorough:
             return f"{acts[-1]}: {what}"
         act = " / ".join(acts)
-        if self._counts.get(act, (None,))[0] is not frame:
-            self._counts[act] = (frame, {})
-        counts = self._counts[act][1]
+        key = act, threading.get_ident()
+        if self._counts.get(key, (None,))[0] is not frame:
+            self._counts[key] = (frame, {})
+        counts = self._counts[key][1]
         step = f"{act}: {what} {_DIFFERENCES.sub('*', name)}"
         count = counts[step] = counts.get(step, 0) + 1
         return f"{step} ({count})"
