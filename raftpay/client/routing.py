@@ -13,7 +13,7 @@ One Effort is one request over all its attempts; attempts.py carries out its dec
 
 import random
 import re
-from collections.abc import Container, Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from enum import Enum
 from typing import Final
 
