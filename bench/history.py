@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from bench.cluster import loaded_cluster, processor_s
 from bench.history_load import ACCOUNTS, DEADLINE_S, KINDS, Batch, Payments, client_of, pay
-from bench.memory_limit import enter_page_cache, leave_page_cache, limited
+from bench.memory_limit import in_page_cache, leave_page_cache, limited
 from raftpay import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery
 from raftpay.drills.bench.books import CURRENCY, account_id
 from raftpay.drills.load import run_load
@@ -192,24 +192,29 @@ async def search(ledger: Ledger, what: str, dice: random.Random) -> list[float]:
 
 def compare_searches(old: Ledger) -> None:
     """The young ledger is all in memory. Whether the old one's files are depends on the system, so both are tried."""
-    folders = [old.cluster.config.node(name).data for name in old.running]
+    folders = [old.cluster.config.node(name).data / "index" for name in old.running]
     with new_ledger() as young:
         young.stop(young.follower())
         young.fill(KINDS, SEARCHED_SMALL)
         young.settle()
-        for what in ("reference", "metadata"):
-            for where, prepare in (("on disk", leave_page_cache), ("in the page cache", enter_page_cache)):
-                for folder in folders:
-                    prepare(folder / "index")
-                dice, seconds = random.Random(what + where), (list[float](), list[float]())
-                for _ in range(SEARCH_TURNS):
-                    for ledger, found in zip((young, old), seconds, strict=True):
-                        found += run_load(search(ledger, what, dice))
-                small, large = (statistics.median(found) * 1000 for found in seconds)
-                say(
-                    f"search by {what}: {small:.2f} ms among {young.payments.count:,} transfers, {large:.2f} ms among "
-                    f"{old.payments.count:,} {where}: {large / small:.2f} times (goal: at most 2)"
-                )
+        for folder in folders:
+            leave_page_cache(folder)
+        time_searches(young, old, "on disk")
+        with in_page_cache(folders):
+            time_searches(young, old, "in the page cache")
+
+
+def time_searches(young: Ledger, old: Ledger, where: str) -> None:
+    for what in ("reference", "metadata"):
+        dice, seconds = random.Random(what + where), (list[float](), list[float]())
+        for _ in range(SEARCH_TURNS):
+            for ledger, found in zip((young, old), seconds, strict=True):
+                found += run_load(search(ledger, what, dice))
+        small, large = (statistics.median(found) * 1000 for found in seconds)
+        say(
+            f"search by {what}: {small:.2f} ms among {young.payments.count:,} transfers, {large:.2f} ms among "
+            f"{old.payments.count:,} {where}: {large / small:.2f} times (goal: at most 2)"
+        )
 
 
 def refill(old: Ledger, name: str) -> None:

@@ -1,9 +1,10 @@
 """A limit on the memory of one process, and what the page cache has, for bench.history."""
 
+import mmap
 import os
 import resource
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from raftpay.storage.system import drop_cached
@@ -52,8 +53,12 @@ def leave_page_cache(folder: Path) -> None:
                 drop_cached(file.fileno(), 0, 0)
 
 
-def enter_page_cache(folder: Path) -> None:
-    """Have the kernel keep these files, as far as it has room."""
-    for path in folder.iterdir():
-        with suppress(FileNotFoundError):
-            path.read_bytes()
+@contextmanager
+def in_page_cache(folders: Iterable[Path]) -> Iterator[None]:
+    """Has the kernel keep these files. They are mapped, because some machines soon drop unmapped pages."""
+    with ExitStack() as mapped:
+        for path in (path for folder in folders for path in folder.iterdir()):
+            with path.open("rb") as file:
+                pages = mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ)
+            mapped.enter_context(pages)
+        yield

@@ -74,6 +74,7 @@ class Index:
         # Unfinished work with the segments that it is about, the most urgent last; and work that failed.
         self._tasks: list[tuple[range, Steps]] = []
         self._put_off: set[range] = set()
+        self._owed_steps = 0
         # The damaged runs that no scrub has reported.
         self._met: set[str] = set()
 
@@ -229,23 +230,33 @@ class Index:
         yield
         yield from publish_run(self._disk, run_name(range(head.first, head.last + 1)), head, entries)
         del entries
-        yield from self._added(head)
+        yield from self._added(head, self.fan_in)
 
     def take(self, manifest: Manifest) -> Generator[None, None, bool]:
-        """Like `add`, if the segment's run has been written already. Returns whether it has."""
+        """Like `add`, if the segment's run has been written already. Returns whether it has.
+
+        More segments follow at once, so merges skip every other level until `end_taking`.
+        """
         span = range(self.segments, self.segments + 1)
         head = self._head(span) if self._disk.exists(run_name(span)) else None
         if head is None or (head.digest, head.seed) != (manifest.digest, self.hasher.seed):
             return False
-        yield from self._added(head)
+        self._owed_steps += _share_of(head)
+        yield from self._added(head, self.fan_in**2)
         return True
 
-    def _added(self, head: Head) -> Steps:
+    def end_taking(self) -> Steps:
+        """Do the merges that `take` has left."""
+        steps, self._owed_steps = self._owed_steps, 0
+        with suppress(DiskFullError, CorruptionError):
+            yield from self.work(steps)
+
+    def _added(self, head: Head, fan_in: int) -> Steps:
         self._waiting[head.first] = head
         self._append()
         self._put_off.clear()
         with suppress(DiskFullError, CorruptionError):
-            yield from self.work(_PIECE_STEPS + 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES))
+            yield from self.work(_share_of(head), fan_in=fan_in)
 
     def _append(self) -> None:
         """Append the waiting runs that follow without a gap."""
@@ -276,7 +287,7 @@ class Index:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._tasks) or self._next_task() is not None
+        return bool(self._tasks) or self._next_task(self.fan_in) is not None
 
     def distrust(self, name: str) -> None:
         """Have `work` rebuild the run with this name, if there is one."""
@@ -284,13 +295,13 @@ class Index:
             self.damaged.update(run.name for run in self.runs if run.name == name)
         self._put_off.clear()
 
-    def work(self, steps: int = _PIECE_STEPS) -> Steps:
+    def work(self, steps: int = _PIECE_STEPS, *, fan_in: int = 0) -> Steps:
         """Merge and rebuild runs for so many steps. Narrower runs go first, so that they do not pile up.
 
         Raises DiskFullError, and CorruptionError if a segment is corrupt. That task then waits for the next segment.
         """
         for step in range(steps):
-            if (not step or not self._tasks) and (task := self._next_task()) is not None:
+            if (not step or not self._tasks) and (task := self._next_task(fan_in or self.fan_in)) is not None:
                 self._tasks.append(task)
             if not self._tasks:
                 return
@@ -303,25 +314,25 @@ class Index:
                 raise
             yield
 
-    def _next_task(self) -> tuple[range, Steps] | None:
+    def _next_task(self, fan_in: int) -> tuple[range, Steps] | None:
         runs, tasks = self.runs, self._tasks[:]
         free = [run for run in runs if not any(run.head.first in span for span, _ in tasks)]
         for run in free:
             if run.name in self.damaged and run.segments not in self._put_off:
                 return run.segments, self._rebuild(run)
-        groups = [group for first in range(len(free)) if self._is_due(group := free[first : first + self.fan_in])]
+        groups = [group for first in range(len(free)) if self._is_due(group := free[first : first + fan_in], fan_in)]
         group = min(groups, key=lambda runs: len(runs[0].segments), default=[])
         if not group or (tasks and len(_span(group)) >= len(tasks[-1][0])):
             return None
         return _span(group), self._merge(group)
 
-    def _is_due(self, group: Sequence[Run]) -> bool:
+    def _is_due(self, group: Sequence[Run], fan_in: int) -> bool:
         """Whether to merge these runs. A run of width w starts at a multiple of w, so all nodes have the same ones."""
         width, span = len(group[0].segments), _span(group)
         return (
-            span.start % (width * self.fan_in) == 0
-            and len(group) == self.fan_in
-            and len(span) == width * self.fan_in
+            span.start % (width * fan_in) == 0
+            and len(group) == fan_in
+            and len(span) == width * fan_in
             and all(len(run.segments) == width and run.name not in self.damaged for run in group)
             and span.stop + self.unmerged <= self.segments
             and group[-1].head.end - group[0].head.base <= ORDINALS_MAX
@@ -390,6 +401,11 @@ class Index:
     def _remove(self, names: Iterable[str]) -> None:
         for name in filter(self._disk.exists, names):
             self._disk.remove(name)
+
+
+def _share_of(head: Head) -> int:
+    """The steps of work that a new run pays for."""
+    return _PIECE_STEPS + 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES)
 
 
 def _span(group: Sequence[Run]) -> range:

@@ -1,4 +1,4 @@
-"""Work off the event loop: one thread for fsyncs, one for all long work of a node.
+"""Work off the event loop: one thread for fsyncs, one for the long work of a node.
 
 Long work is a generator that yields between its steps. `Background` runs it: sealing, snapshots and fetched files as
 fast as they go, one after the other; scrubbing in small pieces between them, at a limited rate.

@@ -2,11 +2,13 @@
 
 import shutil
 import threading
+from contextlib import closing
 
 import pytest
 
 from raftpay.archive import ahead
 from raftpay.archive.history import SealedFiles
+from raftpay.archive.index import Index
 from raftpay.archive.shelf import Shelf
 from raftpay.errors import CorruptionError, DiskFullError
 from raftpay.ledger.slices import at_once
@@ -106,3 +108,24 @@ def test_the_log_may_overtake_a_fetch(wiped):
     run(wiped.take_in())
 
     assert_whole(wiped)
+
+
+@pytest.mark.parametrize("own", [0, 3, 7])
+def test_merges_skip_levels_and_end_with_the_same_runs(tmp_path, monkeypatch, own):
+    monkeypatch.setattr(Index, "fan_in", 2)
+    rows, merges, merge = segments(3, *[5] * 27), [], Index._merge
+    for name in ("leader", "behind"):
+        (tmp_path / name).mkdir()
+    with (
+        closing(sealed(RealDisk(tmp_path / "leader"), rows)) as leader,
+        closing(sealed(RealDisk(tmp_path / "behind"), rows[:own])) as behind,
+    ):
+        shutil.copytree(tmp_path / "leader/archive", tmp_path / "behind/archive", dirs_exist_ok=True)
+        monkeypatch.setattr(Index, "_merge", lambda index, group: merges.append(len(group)) or merge(index, group))
+
+        run(behind.take_in())
+
+        assert [one.name for one in behind.index.runs] == [one.name for one in leader.index.runs]
+        assert merges.count(4) >= 4
+        ids = [id_ for segment in rows for id_ in segment.cells.ids[:] if id_]
+        assert at_once(SealedFiles(behind).find(ids)) == at_once(SealedFiles(leader).find(ids))
