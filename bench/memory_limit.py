@@ -60,5 +60,6 @@ def in_page_cache(folders: Iterable[Path]) -> Iterator[None]:
         for path in (path for folder in folders for path in folder.iterdir()):
             with path.open("rb") as file:
                 pages = mmap.mmap(file.fileno(), 0, mmap.MAP_SHARED | mmap.MAP_POPULATE, mmap.PROT_READ)
-            mapped.enter_context(pages)
+            # A virtual machine may get its memory only when it is first used.
+            mapped.enter_context(pages)[:: mmap.PAGESIZE]
         yield
