@@ -175,10 +175,10 @@ def grow(old: Ledger, kinds: Sequence[str], total: int) -> None:
     say(f"for each transfer: {(last[3] - first[3]) / count * 1e6:.1f} µs of a node's processor; bytes of disk: {sizes}")
 
 
-async def search(ledger: Ledger, what: str, dice: random.Random) -> list[float]:
-    """The seconds of each of some searches, one after the other."""
+async def search(ledger: Ledger, name: str, what: str, dice: random.Random) -> list[float]:
+    """The seconds of each of some searches at this node, one after the other."""
     seconds = []
-    async with client_of(ledger.cluster.addresses) as client:
+    async with client_of([ledger.cluster.addresses[ledger.cluster.names.index(name)]]) as client:
         await client.lookup_accounts([])
         for number in dice.sample(ledger.payments.named, SEARCHES):
             reference = f"invoice {number}"
@@ -207,9 +207,11 @@ def compare_searches(old: Ledger) -> None:
 def time_searches(young: Ledger, old: Ledger, where: str) -> None:
     for what in ("reference", "metadata"):
         dice, seconds = random.Random(what + where), (list[float](), list[float]())
-        for _ in range(SEARCH_TURNS):
+        for turn in range(SEARCH_TURNS):
             for ledger, found in zip((young, old), seconds, strict=True):
-                found += run_load(search(ledger, what, dice))
+                # A follower takes longer, so both sides ask one equally often.
+                name = ledger.follower() if turn % 2 else ledger.cluster.wait_leader(timeout_s=DEADLINE_S)
+                found += run_load(search(ledger, name, what, dice))
         small, large = (statistics.median(found) * 1000 for found in seconds)
         say(
             f"search by {what}: {small:.2f} ms among {young.payments.count:,} transfers, {large:.2f} ms among "

@@ -149,19 +149,21 @@ class Index:
 
         return sorted((yield from self._ask(walk, self.segments)), reverse=among.step < 0)[:count]
 
-    def try_few(self, kind: Kind, key: str, among: range, count_max: int) -> list[int] | None:
-        """All that `walk` would give, within one piece of work of `Reading`. None if they are more than so many, or a
-        filter is corrupt. Raises PageDamagedError. Damage is left to `walk`.
+    def try_few(self, kind: Kind, keys: Packed, first: int, count_max: int) -> list[int] | None:
+        """What a few keys lead to, at least from the ordinal `first` on, within one piece of work of `Reading`. None if
+        that is more than so many, or a filter is corrupt. Raises PageDamagedError. Damage is left to `find` and `walk`.
         """
-        data, only = key.encode(), array("q", (0,))
-        found: list[int] = []
-        prints = self.hasher.of(kind, Packed(data, array("q", (len(data),))))
+        prints, found, is_whole = self.hasher.of(kind, keys), list[int](), True
         for run in self.runs:
-            # Most keys are in the oldest run, and a block of its filter costs as much as a leaf.
-            if not run.head.first or run.sift(prints, only):
-                found += islice(run.ordinals(prints[0], among), count_max + 1)
+            if run.head.end > first:
+                # Most of what is searched for is in the oldest run, and a block of its filter costs as much as a leaf.
+                ordinals = run.few(prints, count_max, is_sifted=kind == Kind.TARGET or run.head.first > 0)
+                is_whole &= ordinals is not None
+                found += ordinals or ()
                 if len(found) > count_max or run.has_bad_filter:
                     return None
+        if not is_whole:
+            self._reading.before_waiting()
         return found
 
     def _ask(self, ask: Callable[[Run], Iterable[Found]], segments: int) -> Slices[list[Found]]:

@@ -34,6 +34,11 @@ _BY_ROW: Final = {
 _DENSE_BYTES: Final = 4
 _NO_UUID: Final = "0" * 2 * UUID_BYTES
 _NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
+_NO_FIELDS: Final = dict.fromkeys(TRANSFERS.numbers, Field(0, 0, 0))
+# The columns that have a text for each row, with the sections of the texts and of their ends.
+_TEXTS: Final = [
+    (one.name, one.plural, f"{one.name}_ends") for one in COLUMNS if one.name in TRANSFERS.texts and one.name != "caller"
+]
 _TWO_ENDS: Final = struct.Struct("<II")
 _REFUSAL: Final = struct.Struct("<HH")
 
@@ -42,58 +47,75 @@ class Lookup:
     """The lookup file of one segment. Every method raises CorruptionError if the file differs from what was written."""
 
     def __init__(self, file: DiskFile, reading: Reading) -> None:
-        self.header, self._start = read_header(file)
         self._pages = PagedFile(file, reading)
+        self.header, self._start = read_header(file, self._pages)
         self._heads: list[int] | None = None
-        # Not the texts that only a few rows have: where those are cannot be guessed.
-        sections = (found for name, found in self.header.sections.items() if name in _BY_ROW)
-        self._by_row = [found for found in sections if found.size and found.size >= _DENSE_BYTES * len(self)]
-        # The columns of texts that are not all empty: where the texts and their ends start.
+        # The columns of texts that are not all empty: their sections, and where the ends start.
         found = self.header.sections
         self._varying = [
-            (column.name, self._start + found[column.plural].start, self._start + ends.start)
-            for column in COLUMNS
-            if column.name != "caller" and (ends := found.get(f"{column.name}_ends")) is not None and ends.size
+            (name, plural, self._start + found[ends].start)
+            for name, plural, ends in _TEXTS
+            if ends in found and found[ends].size
         ]
         # Those that have been read, by number.
         self._caller_names: dict[int, str] = {}
         stored = zip(tables_of(self.header.manifest.version)[0].numbers, self.header.fields, strict=True)
         # A column that is newer than the segment has 0 in every row.
-        self._fields = dict.fromkeys(TRANSFERS.numbers, Field(0, 0, 0)) | dict(stored)
-        self._bits = {name: (8 * f.offset, 256**f.width - 1, f.least) for name, f in self._fields.items()}
+        self._fields = _NO_FIELDS | dict(stored)
+        self._bits = {name: (8 * f.offset, (1 << 8 * f.width) - 1, f.least) for name, f in self._fields.items()}
 
     def __len__(self) -> int:
         return self.header.manifest.rows.count
 
     def read_ahead(self, places: Sequence[int]) -> None:
-        """Prepares reading all columns of these rows. Texts are guessed to be of equal length."""
-        rows = len(self)
-        self._pages.read_ahead(
-            self._start + section.start + section.size * place // rows for section in self._by_row for place in places
-        )
+        """Prepares reading all columns of these rows."""
+        rows, sections = len(self), self.header.sections
+        # Without marks, not the texts that only a few rows have: where those are cannot be guessed.
+        names = [
+            name
+            for name, found in sections.items()
+            if name in self.header.marks or (name in _BY_ROW and found.size and found.size >= _DENSE_BYTES * rows)
+        ]
+        self._pages.read_ahead(self._guess(name, place) for name in names for place in places)
+
+    def _guess(self, name: str, place: int) -> int:
+        """Where in the file the row's cell of this section is, if those between two marks are of equal length."""
+        section, marks = self.header.sections[name], memoryview(self.header.marks.get(name, bytes(4))).cast("I")
+        part = max(0, bisect_right(marks, place) - 1)
+        first, end = marks[part], marks[part + 1] if part + 1 < len(marks) else len(self)
+        share = (part + max(0, place - first) / max(1, end - first)) / len(marks)
+        return self._start + section.start + int(section.size * share)
 
     def row(self, place: int) -> dict[str, Any]:  # Any: numbers or texts, as the column says
-        """All cells of one transfer, as the other methods give them, for which the disk is asked only twice."""
-        sections, width, start = self.header.sections, self.header.row_bytes, self._start
+        """All cells of one row, as the other methods give them, for which the disk is mostly asked only once."""
+        header, start = self.header, self._start
+        sections, width = header.sections, header.row_bytes
         spans = [(width, start + sections["rows"].start + place * width)]
-        if self.header.has_uuids:
+        if header.has_uuids:
             spans.append((UUID_BYTES, start + sections["ids"].start + place * UUID_BYTES))
         # A text starts where the one before it ends; the very first has none before it.
         spans += [(8, ends + 4 * place - 4) if place else (4, ends) for _, _, ends in self._varying]
+        has_callers = header.manifest.version >= CALLERS_VERSION
+        if is_named := has_callers and not self._caller_names and not sections["caller_numbers"].size:
+            spans.append((sections["callers"].size, start + sections["callers"].start))
+        spans += [(1, self._guess(name, place)) for name in header.marks]
         pieces = iter(self._pages.pieces(spans))
-        row, cells = int.from_bytes(next(pieces), "little"), dict(_NO_TEXTS)
+        row, cells = int.from_bytes(next(pieces), "little"), _NO_TEXTS.copy()
         for name, (shift, mask, least) in self._bits.items():
             cells[name] = (row >> shift & mask) + least
-        if self.header.has_uuids:
-            cells["id"] = _uuid_of(next(pieces).hex())
+        if header.has_uuids:
+            digits = next(pieces).hex()
+            cells["id"] = "" if digits == _NO_UUID and self._has_no_id(place) else _uuid_of(digits)
         spans = []
-        for _, texts, _ in self._varying:
+        for _, plural, _ in self._varying:
             first, last = _TWO_ENDS.unpack(next(pieces).rjust(_TWO_ENDS.size, b"\0"))
-            spans.append((last - first, texts + first))
+            spans.append((last - first, start + sections[plural].start + first))
+        if is_named:
+            self._caller_names[0] = next(pieces).decode()
         for at, text in enumerate(self._pages.pieces(spans)):
             cells[self._varying[at][0]] = text.decode()
-        if self.header.manifest.version >= CALLERS_VERSION:
-            cells["caller"] = self._callers((place,))[0]
+        if has_callers:
+            cells["caller"] = self._callers((place,))[0] if sections["caller_numbers"].size else self._caller_names[0]
         return cells
 
     # ---- numbers

@@ -14,10 +14,11 @@ import numpy as np
 from crc32c import crc32c
 from numpy.typing import NDArray
 
+from raftpay import native
 from raftpay.archive.reading import Reading
 from raftpay.errors import CorruptionError
 from raftpay.storage.background import Steps
-from raftpay.storage.disk import DiskFile
+from raftpay.storage.disk import DiskFile, RealFile
 
 PAGE_BYTES: Final = 4096
 _CRC: Final = struct.Struct("<I")
@@ -101,12 +102,13 @@ class PagedFile:
     """Reads what `Paged` wrote; raises PageDamagedError. Single pages go through the cache of `reading`.
 
     start: the file's first section, if it is known. The pages of any other file are then corrupt.
+    first_crc: the crc of the first page, once known. descriptor: if compiled code can read the file.
     """
 
     def __init__(self, file: DiskFile, reading: Reading | None = None, *, start: bytes | None = None) -> None:
         self._file, self._reading, self._owner = file, reading or Reading(0), object()
-        # The crc of the first page, once known.
-        self._first_crc = None if start is None else _first_crc_of(start)
+        self.descriptor = file.fileno() if native.IS_COMPILED and isinstance(file, RealFile) else None
+        self.first_crc = None if start is None else _first_crc_of(start)
 
     def read(self, size: int, offset: int) -> bytes:
         if not size:
@@ -117,10 +119,15 @@ class PagedFile:
         count = -(-(start + size) // CONTENT_BYTES)
         return self.pages(first, count)[start : start + size]
 
-    def pieces(self, spans: Iterable[tuple[int, int]]) -> list[bytes]:
+    def pieces(self, spans: list[tuple[int, int]]) -> list[bytes]:
         """What `read` gives for each size and offset, past the cache. The disk reads them all at once."""
-        if self._first_crc is None:
+        if self.first_crc is None:
             self.pages(0)
+        if self.descriptor is not None:
+            found = native.sealing.pieces(self.descriptor, self.first_crc or 0, spans, self._reading.may_wait)
+            if found is not None:
+                return found
+            self._reading.before_waiting()
         numbers: list[int] = []
         cuts: list[slice] = []
         for size, offset in spans:
@@ -137,7 +144,7 @@ class PagedFile:
         """Of the page at this place in the data, which has that number in the file."""
         start = place * PAGE_BYTES
         content, crc = data[start : start + CONTENT_BYTES], data[start + CONTENT_BYTES : start + PAGE_BYTES]
-        if crc != _CRC.pack(_crc_of(content, number, self._first_crc or 0)):
+        if crc != _CRC.pack(_crc_of(content, number, self.first_crc or 0)):
             raise PageDamagedError(self._file.name, number)
         return content
 
@@ -146,7 +153,7 @@ class PagedFile:
 
     def pages(self, first: int, count: int = 1) -> bytes:
         """Their content, past the cache."""
-        if self._first_crc is None and first > 0:
+        if self.first_crc is None and first > 0:
             self.pages(0, 1)
         try:
             data = self._reading.pread(self._file, count * PAGE_BYTES, first * PAGE_BYTES)
@@ -155,14 +162,15 @@ class PagedFile:
         if count == 1 and first and len(data) == PAGE_BYTES:
             # Nearly all reads are of one page; skipping the loop saves a third of the time.
             one = data[:CONTENT_BYTES]
-            if _crc_of(one, first, self._first_crc or 0) == _CRC.unpack_from(data, CONTENT_BYTES)[0]:
+            if _crc_of(one, first, self.first_crc or 0) == _CRC.unpack_from(data, CONTENT_BYTES)[0]:
                 return one
         view, parts = memoryview(data), []
         for place in range(count):
             parts.append(self._content(view, place, first + place))
             if first + place == 0:
-                self._first_crc = _CRC.unpack_from(view, CONTENT_BYTES)[0]
+                self.first_crc = _CRC.unpack_from(view, CONTENT_BYTES)[0]
         return parts[0].tobytes() if count == 1 else b"".join(parts)
 
     def close(self) -> None:
+        self.descriptor = None
         self._file.close()

@@ -18,6 +18,7 @@ import struct
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 from mmap import mmap
 from typing import Final
 
@@ -185,6 +186,24 @@ class Run:
         if self._reading.may_wait and len(self.layout.levels) > 1:
             leaves = (self.layout.levels[0][0] + self._place_of(one, 0, lowest=1) for one in fingerprints)
             self._open()[1].read_ahead([leaf * CONTENT_BYTES for leaf in leaves])
+
+    def few(self, prints: "array[int]", count_max: int, *, is_sifted: bool) -> list[int] | None:
+        """All ordinals that these fingerprints lead to, or else one more than so many. None if this work may not wait,
+        and the disk has only begun to read. is_sifted: ask the filter first.
+        """
+        pages, base = self._open()[1], self.head.base
+        if pages.descriptor is not None:
+            shape, may_wait = self._shape if is_sifted else None, self._reading.may_wait
+            offsets = native.sealing.probe(
+                pages.descriptor, pages.first_crc or 0, shape, self.layout.levels, prints, count_max, may_wait
+            )
+            if offsets is not None:
+                return [base + offset for offset in offsets] if offsets else offsets
+            if not may_wait:
+                return None
+        places, among = array("q", range(len(prints))), range(base, self.head.end)
+        passed = sorted(self.sift(prints, places)) if is_sifted else places
+        return [*islice(chain.from_iterable(self.ordinals(prints[at], among) for at in passed), count_max + 1)]
 
     def ordinals(self, fingerprint: int, among: range) -> Iterator[int]:
         """The ordinals among these that the fingerprint leads to, in their order: ascending or descending."""

@@ -5,12 +5,14 @@ depends on where the base is. queries.py calls this; ledger.py calls `recall` be
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain, islice
 from operator import attrgetter
 from typing import Final
 
 from msgspec import structs
 
+from raftpay.errors import StorageError
 from raftpay.ledger import create_transactions
 from raftpay.ledger.books import Books
 from raftpay.ledger.pendings import status_after
@@ -216,6 +218,11 @@ class History:
             elif rest.limit:
                 found.extend(self._recent.rows(rest))
         return found
+
+    def read_ahead(self, query: RowQuery) -> Slices[None]:
+        """query: keyed, and of sealed rows. An error is left to whoever needs them."""
+        with suppress(StorageError):
+            yield from self._sealed.rows(query, self._books.accounts.currencies)
 
     def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
         """All rows [first, last), expiries included."""

@@ -225,6 +225,12 @@ class Queries:
             rest = next_row if span[0] <= next_row < span[1] else None
         return Page((yield from self._records(found)), write_cursor(_TRANSFERS, rest, newest_first=newest_first))
 
+    def ahead_of(self, query: TransferQuery) -> Slices[None] | None:
+        """Reads what `query_transfers` is about to need of the sealed history, which never changes. None if nothing."""
+        if not (query.reference or query.metadata) or not self._books.transfers.base_segment:
+            return None
+        return self._all.read_ahead(_row_query(query, (0, self._books.transfers.base), 0)[0])
+
     def _matches(self, row: Movement, query: TransferQuery, prefix: str) -> bool:
         accounts = self._books.accounts
         return (

@@ -31,3 +31,13 @@ def sift(
     read: Callable[[array[int]], bytes],
 ) -> array[int] | None: ...
 def gather(descriptor: int, offsets: array[int], size: int, may_wait: bool) -> bytes | None: ...
+def pieces(descriptor: int, first_crc: int, spans: list[tuple[int, int]], may_wait: bool) -> list[bytes] | None: ...
+def probe(
+    descriptor: int,
+    first_crc: int,
+    shape: tuple[int, int, int, int] | None,
+    levels: list[tuple[int, int]],
+    prints: array[int],
+    count_max: int,
+    may_wait: bool,
+) -> list[int] | None: ...

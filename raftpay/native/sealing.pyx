@@ -333,3 +333,4 @@ def packed_rows(tuple columns not None, array places not None):
 
 
 include "sealing_index.pxi"
+include "sealing_reads.pxi"

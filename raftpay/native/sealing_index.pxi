@@ -207,6 +207,11 @@ cdef inline uint64 _block_of(uint64 fingerprint, const Shape *shape) noexcept no
     return share * shape.id_blocks >> 32
 
 
+cdef inline int64 _block_offset(uint64 number, const Shape *shape) noexcept nogil:
+    cdef uint64 page = shape.first_page + number // FILTER_BLOCKS_PER_PAGE
+    return page * PAGE_BYTES + number % FILTER_BLOCKS_PER_PAGE * FILTER_BYTES
+
+
 cdef inline uint32_t _next_bit(uint64 *state) noexcept nogil:
     state[0] *= ODD
     return (state[0] >> 32) * (32 * FILTER_WORDS) >> 32
@@ -272,10 +277,7 @@ def sift(array prints not None, array places not None, tuple described not None,
         held = <const uint32_t *>&memory[number * FILTER_BYTES] if number < cached else NULL
         if held == NULL or not held[FILTER_WORDS]:
             unknown.data.as_longlongs[missed] = wanted[at]
-            offsets.data.as_longlongs[missed] = (
-                (shape.first_page + number // FILTER_BLOCKS_PER_PAGE) * PAGE_BYTES
-                + number % FILTER_BLOCKS_PER_PAGE * FILTER_BYTES
-            )
+            offsets.data.as_longlongs[missed] = _block_offset(number, &shape)
             missed += 1
         elif _has(held, known[wanted[at]]):
             found.data.as_longlongs[passed] = wanted[at]

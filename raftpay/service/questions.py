@@ -57,7 +57,8 @@ class Questions:
         """Refuse what waits."""
         for line in (*self._lines.values(), *self._waiting.values()):
             for call, _ in line:
-                call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
+                if call.is_open:
+                    call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
         self._lines.clear()
         self._waiting.clear()
         self.count = self.size_bytes = 0

@@ -47,13 +47,18 @@ class LinearizableReads:
         # Rounds since the start; compared with the number of reads it shows how well they share.
         self.round_count = 0
 
-    def submit(self, call: Call, steps: Iterator[Job | None]) -> None:
-        """Answer the call with these steps once the state is known to be as new as any answer given before."""
+    def submit(self, call: Call, steps: Iterator[Job | None], ahead: Iterator[Job | None] | None = None) -> None:
+        """Answer the call with these steps once the state is known to be as new as any answer given before.
+
+        ahead: steps that make those quicker and raise nothing. If no other read is there, they run during the round.
+        """
         if self._has_room(call):
             self._waiting.append((call, steps))
             self._waiting_bytes += call.size_bytes
             if self._round is None:
                 self._start_round()
+                if ahead is not None and not self._due.count:
+                    self._due.add(call, ahead)
 
     def submit_local(self, call: Call, steps: Iterator[Job | None]) -> None:
         """Answer the call with these steps from this node's current state."""
@@ -85,10 +90,10 @@ class LinearizableReads:
         if self._round is not None:
             self._round.cancel()
             await asyncio.gather(self._round, return_exceptions=True)
-        self._due.close()
         for call, _ in self._waiting:
             call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
         self._waiting.clear()
+        self._due.close()
 
     def _start_round(self) -> None:
         self._served, self._waiting, self._waiting_bytes = self._waiting, [], 0

@@ -13,7 +13,7 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import ClosedBooksError, NotCommitted, NotLeaderError, ProtocolError, Rejected
 from raftpay.indicators import Samples
 from raftpay.ledger import ChangePage
-from raftpay.operations import DigestAt, Lookup, Operation, Operations, Question, Read, Request, Token
+from raftpay.operations import DigestAt, Lookup, OfTransfers, Operation, Operations, Question, Read, Request, Token
 from raftpay.replica.replica import Replica
 from raftpay.service.acts import Acts
 from raftpay.service.answers import ANSWERS, Answer, Setting
@@ -128,7 +128,8 @@ class Service:
             return
         steps, read = self._answer(call, answer, asked), _read_of(asked)
         if read == "linearizable":
-            self.reads.submit(call, steps)
+            ahead = self._ledger.queries.ahead_of(asked.query) if isinstance(asked, OfTransfers) else None
+            self.reads.submit(call, steps, ahead)
         elif read == "local":
             self.reads.submit_local(call, steps)
         else:
