@@ -37,7 +37,9 @@ _NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
 _NO_FIELDS: Final = dict.fromkeys(TRANSFERS.numbers, Field(0, 0, 0))
 # The columns that have a text for each row, with the sections of the texts and of their ends.
 _TEXTS: Final = [
-    (one.name, one.plural, f"{one.name}_ends") for one in COLUMNS if one.name in TRANSFERS.texts and one.name != "caller"
+    (one.name, one.plural, f"{one.name}_ends")
+    for one in COLUMNS
+    if one.name in TRANSFERS.texts and one.name != "caller"
 ]
 _TWO_ENDS: Final = struct.Struct("<II")
 _REFUSAL: Final = struct.Struct("<HH")

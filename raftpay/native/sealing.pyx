@@ -334,3 +334,4 @@ def packed_rows(tuple columns not None, array places not None):
 
 include "sealing_index.pxi"
 include "sealing_reads.pxi"
+include "sealing_syncs.pxi"

@@ -73,7 +73,7 @@ class Applier:
                 result = self.apply(entry.index, command) if kind == REGULAR else None
             except Exception as error:  # the engine's outermost frame: it stops for good
                 raise EngineStoppedError(f"entry {entry.index} could not be applied: {error}") from error
+            stock.applied_index = entry.index
             done = self._proposals.pop(entry.index, None)
             if done is not None:
                 done(result, None)
-            stock.applied_index = entry.index

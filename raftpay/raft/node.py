@@ -10,6 +10,7 @@ import random
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 
 from raftpay.errors import (
     DiskFullError,
@@ -34,9 +35,9 @@ from raftpay.raft.snapshots import Snapshots
 from raftpay.raft.state_machine import Applying, SnapshotOptions, SnapshotParts
 from raftpay.raft.transport import Links, PeerEvents, PeerTransport, version_problem
 from raftpay.raft.vitals import Monitor
-from raftpay.storage.background import SyncThread
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal
+from raftpay.storage.sync_thread import SyncThread
 
 logger = logging.getLogger("raftpay.raft")
 
@@ -306,15 +307,28 @@ class RaftNode:
 
         Raises NotLeaderError or DiskFullError at once, with nothing written.
         """
+        return self._settled(partial(self.propose_then, payload))
+
+    def propose_then(self, payload: bytes, done: Done) -> None:
+        """The same without a future, whose callbacks would wait for the next turn of the loop.
+
+        done: called from within the engine, perhaps at once. It must not call this node.
+        """
         if len(payload) > self.options.entry_bytes_max:
             raise ValueError(f"an entry has at most {self.options.entry_bytes_max} bytes, found {len(payload)}")
         if self.failure.done():
             raise NotLeaderError(None)
-        return self._proposed(lambda done: self._engine.propose(payload, done))
+        self._append(partial(self._engine.propose, payload), done)
+
+    def _settled(self, begin: Callable[[Done], object]) -> asyncio.Future[object]:
+        future: asyncio.Future[object] = self._loop.create_future()
+        begin(_settling(future))
+        return future
 
     def _proposed(self, propose: Callable[[Done], object]) -> asyncio.Future[object]:
-        future: asyncio.Future[object] = self._loop.create_future()
-        done = _settling(future)
+        return self._settled(partial(self._append, propose))
+
+    def _append(self, propose: Callable[[Done], object], done: Done) -> None:
         try:
             propose(done)
             self._driver.sync()
@@ -326,7 +340,6 @@ class RaftNode:
         except Exception as error:  # noqa: BLE001  as in _guarded; the entry may be on its way
             self._driver.fail(error)
             done(None, LeadershipLostError(f"this node stopped: {error}"))
-        return future
 
     def found(self, founders: Iterable[str]) -> bool:
         """Found the cluster at an operator's request. Returns False if it exists already. Raises like

@@ -22,7 +22,7 @@ from raftpay.ledger.records import TransactionResults
 from raftpay.log import log_line
 from raftpay.replica.epochs import Epoch, Turn, encode_turn
 from raftpay.replica.replica import Replica
-from raftpay.service.calls import OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, Refusals
+from raftpay.service.calls import OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, Refusals, StandIn
 from raftpay.service.command_time import CommandTime
 from raftpay.service.protection import Fences
 from raftpay.service.requests import CheckedRequest, build_command, signed
@@ -103,6 +103,8 @@ class GroupCommit:
         # Logged once, not with each refusal.
         self._is_disk_full = False
         self._is_pump_due = False
+        # The last command had one request and nothing waited: the next one need not wait for company.
+        self._is_lone_caller = False
         self._deadline_timer: asyncio.TimerHandle | None = None
         # Looks whether a sweep is due, at the latest when the ledger's time is _sweep_due.
         self._sweep_timer: asyncio.TimerHandle | None = None
@@ -186,8 +188,12 @@ class GroupCommit:
             )
             return
         self._queue.add(self._timed(call, request, is_single=is_single))
-        # Not at once: everything else that arrives in this turn of the event loop belongs to the same command.
-        if not self._is_pump_due and self._has_room():
+        if self._is_pump_due:
+            return
+        if self._is_lone_caller and not self._in_flight:
+            self._pump()
+        elif self._has_room():
+            # Not at once: everything else that arrives in this turn of the event loop belongs to the same command.
             self._pump_soon()
 
     def turn(self, call: Call, act: CheckedRequest, after: Epoch) -> None:
@@ -289,17 +295,15 @@ class GroupCommit:
             command = build_command(time, [*map(_request_of, batch)], version=version or self.version)
             if after is not None:
                 command = encode_turn(Turn(self._machine.epoch, after, command))
-            future = self._raft.propose(command)
+            self._proposed_count += 1
+            self._raft.propose_then(command, partial(self._ended, self._proposed_count))
         except (NotLeaderError, DiskFullError, ClockError) as error:
             self._tell_disk(error)
             self._refuse(batch, error)
             return False
         if self._is_disk_full:
             self._tell_disk(None)
-        self._proposed_count += 1
-        number = self._proposed_count
-        self._in_flight[number] = batch
-        future.add_done_callback(partial(self._applied, number))
+        self._in_flight[self._proposed_count] = batch
         return True
 
     @property
@@ -322,21 +326,30 @@ class GroupCommit:
 
     # ---- out of the log ---------------------------------------------------------------------------------------------
 
-    def _applied(self, number: int, future: "asyncio.Future[object]") -> None:
-        batch = self._in_flight.pop(number)
-        error = future.exception()
+    def _ended(self, number: int, results: object, error: Exception | None) -> None:
+        """Called from within the engine. A lone client is answered at once, unless something stands in for its call:
+        that might call the engine.
+        """
+        batch = self._in_flight.get(number, ())
+        if len(batch) == 1 and results and not isinstance(batch[0].call, StandIn):
+            self._answer(number, results, None)
+        else:
+            self._loop.call_soon(self._answer, number, results, error)
+
+    def _answer(self, number: int, results: object, error: Exception | None) -> None:
+        batch = self._in_flight.pop(number, None)
+        if batch is None:
+            return  # An engine that fails while it proposes tells so twice.
         if error is None:
-            self._spread(batch, future.result())
+            self._spread(batch, results)
             if batch:
                 self._raft.vitals.commits.add(self._loop.time() - batch[0].deadline + self._limits.request_timeout_s)
         else:
-            assert isinstance(error, Exception), "raft answers with one of its own errors"
             self._refuse(batch, error)
-        if len(batch) > 1:
-            # Requests have arrived while so many were answered: read them first.
+        self._is_lone_caller = len(batch) == 1 and not self._in_flight and not self._queue.event_count
+        # Requests may have arrived meanwhile: read them first.
+        if not self._is_pump_due:
             self._pump_soon()
-        else:
-            self._pump()
 
     def _spread(self, batch: list[QueuedWrite], results: object) -> None:
         """Give each call the results of its own request."""

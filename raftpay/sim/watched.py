@@ -1,12 +1,12 @@
 """Parts of a node that announce what they start: moments that a fault may wait for. Created by node.py."""
 
-import asyncio
 from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.index import Index
 from raftpay.ledger.sealed import SegmentRows
+from raftpay.raft.applying import Done
 from raftpay.raft.node import RaftNode
 from raftpay.sim.counts import Counts
 from raftpay.storage.background import Steps
@@ -106,7 +106,7 @@ class WatchedRaft(RaftNode):
     def _successors(self, lacking_max: int) -> list[str]:
         return [self.heir()] if self.heir() else super()._successors(lacking_max)
 
-    def propose(self, payload: bytes) -> "asyncio.Future[object]":
+    def propose_then(self, payload: bytes, done: Done) -> None:
         self.on_act(PROPOSE)
         self.on_propose(payload)
-        return super().propose(payload)
+        super().propose_then(payload, done)

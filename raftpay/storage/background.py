@@ -1,4 +1,4 @@
-"""Work off the event loop: one thread for fsyncs, one for the long work of a node.
+"""The long work of a node, off the event loop.
 
 Long work is a generator that yields between its steps. `Background` runs it: sealing, snapshots and fetched files as
 fast as they go, one after the other; scrubbing in small pieces between them, at a limited rate.
@@ -7,14 +7,12 @@ fast as they go, one after the other; scrubbing in small pieces between them, at
 import asyncio
 import queue
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, Protocol
 
 from raftpay.errors import StorageError
 from raftpay.storage.disk import Disk, DiskFile
-from raftpay.storage.sync_job import SyncJob
 
 # The largest single read of work that is not in a hurry.
 STEP_BYTES: Final = 256 * 1024
@@ -119,35 +117,6 @@ class _CountedFile:
         # A failed attempt takes time too.
         self._background.read_bytes += min(size, max(0, self._file.size() - offset))
         return self._file.pread(size, offset)
-
-
-class SyncThread:
-    """Runs fsyncs off the event loop, one at a time, and reports each on the loop."""
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, done: Callable[[SyncJob, StorageError | None], None]) -> None:
-        self._loop, self._done = loop, done
-        self._jobs: queue.SimpleQueue[SyncJob | None] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name="raftpay fsync", daemon=True)
-        self._thread.start()
-
-    def submit(self, job: SyncJob) -> None:
-        self._jobs.put(job)
-
-    def stop(self) -> None:
-        """Wait for the running fsync."""
-        self._jobs.put(None)
-        self._thread.join()
-
-    def _run(self) -> None:
-        while (job := self._jobs.get()) is not None:
-            error: StorageError | None = None
-            begun_s = time.monotonic()
-            try:
-                job.run()
-            except StorageError as failure:
-                error = failure
-            job.took_s = time.monotonic() - begun_s
-            self._loop.call_soon_threadsafe(self._done, job, error)
 
 
 class StepThread:

@@ -372,7 +372,7 @@ class Journal:
         if index == self.last_index + 1:
             return
         segment = self._segment_of(index)
-        with self._gate.lock:
+        with self._gate.shut():
             try:
                 self._cut(segment, index)
             except StorageError as error:
@@ -426,7 +426,7 @@ class Journal:
             self._preparation = None
         # Not the next number: a power failure may bring back the name of the cancelled preparation.
         header = SegmentHeader(self._marks.now.cluster, self._active.number + 2, index + 1, term)
-        with self._gate.lock:
+        with self._gate.shut():
             try:
                 self._make_reset(header)
                 self._begin_anew(header)
@@ -494,7 +494,7 @@ class Journal:
         if self._preparation is not None:
             self._preparation.cancel()
             self._preparation = None
-        with self._gate.lock:
+        with self._gate.shut():
             self._jobs.clear()
             self._close_retired()
             for segment in self._segments:

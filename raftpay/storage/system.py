@@ -3,7 +3,9 @@
 import errno
 import fcntl
 import os
+import sys
 from contextlib import suppress
+from types import BuiltinFunctionType
 from typing import Final
 
 # Read errors: the medium failed, or a filesystem with checksums found a wrong one.
@@ -17,6 +19,11 @@ def sync_file(fd: int) -> None:
     """Make the content of a file durable."""
     if not _try_full_sync(fd):
         getattr(os, "fdatasync", os.fsync)(fd)
+
+
+def is_sync_plain() -> bool:
+    """Whether `sync_file` comes down to Linux's fdatasync: nobody has wrapped that, as local/slowing.py does."""
+    return sys.platform == "linux" and type(vars(os).get("fdatasync")) is BuiltinFunctionType
 
 
 def sync_folder(fd: int) -> None:
