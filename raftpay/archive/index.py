@@ -74,7 +74,6 @@ class Index:
         # Unfinished work with the segments that it is about, the most urgent last; and work that failed.
         self._tasks: list[tuple[range, Steps]] = []
         self._put_off: set[range] = set()
-        self._owed_steps = 0
         # The damaged runs that no scrub has reported.
         self._met: set[str] = set()
 
@@ -237,28 +236,21 @@ class Index:
     def take(self, manifest: Manifest) -> Generator[None, None, bool]:
         """Like `add`, if the segment's run has been written already. Returns whether it has.
 
-        More segments follow at once, so merges skip every other level until `end_taking`.
+        More segments follow at once, so merges skip every other level. `work` does those that are left in the end.
         """
         span = range(self.segments, self.segments + 1)
         head = self._head(span) if self._disk.exists(run_name(span)) else None
         if head is None or (head.digest, head.seed) != (manifest.digest, self.hasher.seed):
             return False
-        self._owed_steps += _share_of(head)
         yield from self._added(head, self.fan_in**2)
         return True
-
-    def end_taking(self) -> Steps:
-        """Do the merges that `take` has left."""
-        steps, self._owed_steps = self._owed_steps, 0
-        with suppress(DiskFullError, CorruptionError):
-            yield from self.work(steps)
 
     def _added(self, head: Head, fan_in: int) -> Steps:
         self._waiting[head.first] = head
         self._append()
         self._put_off.clear()
         with suppress(DiskFullError, CorruptionError):
-            yield from self.work(_share_of(head), fan_in=fan_in)
+            yield from self.work(_PIECE_STEPS + 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES), fan_in=fan_in)
 
     def _append(self) -> None:
         """Append the waiting runs that follow without a gap."""
@@ -403,11 +395,6 @@ class Index:
     def _remove(self, names: Iterable[str]) -> None:
         for name in filter(self._disk.exists, names):
             self._disk.remove(name)
-
-
-def _share_of(head: Head) -> int:
-    """The steps of work that a new run pays for."""
-    return _PIECE_STEPS + 2 * _LEVELS * head.count // (STEP_PAGES * PAGE_ENTRIES)
 
 
 def _span(group: Sequence[Run]) -> range:

@@ -39,20 +39,20 @@ class Paged:
     def __iter__(self) -> Iterator[bytes]:
         number = first_crc = 0
         for section in self._sections:
-            pages: list[bytes | memoryview] = []
-            for start in range(0, len(section), CONTENT_BYTES):
-                content: bytes | memoryview = section[start : start + CONTENT_BYTES]
-                if len(content) < CONTENT_BYTES:
-                    content = bytes(content).ljust(CONTENT_BYTES, b"\0")
-                crc = _crc_of(content, number, first_crc)
-                pages += (content, _CRC.pack(crc))
-                first_crc = first_crc if number else crc
-                number += 1
-                if len(pages) == 2 * _PART_PAGES:
-                    yield b"".join(pages)
-                    pages = []
-            if pages:
-                yield b"".join(pages)
+            if section and not number:
+                first_crc = _first_crc_of(bytes(section[:CONTENT_BYTES]))
+            for start in range(0, len(section), _PART_PAGES * CONTENT_BYTES):
+                part = section[start : start + _PART_PAGES * CONTENT_BYTES]
+                pages = (native.sealing.paged if native.IS_COMPILED else paged)(part, number, first_crc)
+                number += len(pages) // PAGE_BYTES
+                yield pages
+
+
+def paged(content: bytes | memoryview, first: int, first_crc: int) -> bytes:
+    """The pages with this content, the last one padded. first: the number of the first of them."""
+    starts = range(0, len(content), CONTENT_BYTES)
+    padded = (bytes(content[start : start + CONTENT_BYTES]).ljust(CONTENT_BYTES, b"\0") for start in starts)
+    return b"".join([one + _CRC.pack(_crc_of(one, number, first_crc)) for number, one in enumerate(padded, first)])
 
 
 def _crc_of(content: bytes | memoryview, number: int, first_crc: int) -> int:
@@ -65,12 +65,10 @@ def _first_crc_of(start: bytes) -> int:
     return crc32c(start[:CONTENT_BYTES].ljust(CONTENT_BYTES, b"\0"))
 
 
-def checked(pages: NDArray[np.uint8], first: int, start: bytes) -> bytes:
-    """Sets the crc in each row. first: the number of the first page, above 0. start: the file's first section."""
-    view, first_crc = memoryview(pages.reshape(-1).data), _first_crc_of(start)
-    for number, at in enumerate(range(0, len(view), PAGE_BYTES), first):
-        _CRC.pack_into(view, at + CONTENT_BYTES, _crc_of(view[at : at + CONTENT_BYTES], number, first_crc))
-    return view.tobytes()
+def checked(contents: NDArray[np.uint8], first: int, start: bytes) -> bytes:
+    """A page for each row. first: the number of the first page, above 0. start: the file's first section."""
+    view = memoryview(contents.reshape(-1).data)
+    return (native.sealing.paged if native.IS_COMPILED else paged)(view, first, _first_crc_of(start))
 
 
 def page_multiple(size: int) -> int:
@@ -159,11 +157,10 @@ class PagedFile:
             data = self._reading.pread(self._file, count * PAGE_BYTES, first * PAGE_BYTES)
         except CorruptionError as error:
             raise PageDamagedError(self._file.name, first) from error
-        if count == 1 and first and len(data) == PAGE_BYTES:
-            # Nearly all reads are of one page; skipping the loop saves a third of the time.
-            one = data[:CONTENT_BYTES]
-            if _crc_of(one, first, self.first_crc or 0) == _CRC.unpack_from(data, CONTENT_BYTES)[0]:
-                return one
+        if native.IS_COMPILED and first and len(data) == count * PAGE_BYTES:
+            content = native.sealing.content_of(data, first, self.first_crc or 0)
+            if content is not None:
+                return content
         view, parts = memoryview(data), []
         for place in range(count):
             parts.append(self._content(view, place, first + place))

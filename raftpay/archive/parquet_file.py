@@ -71,10 +71,22 @@ class _NumberColumn:
 
     def page(self, rows: slice) -> _Page:
         cells = self._cells[rows]
-        data = _packed(cells)
-        head = _page_head(self.encoding, len(cells), len(data), len(data))
-        size = len(head) + len(data)
-        return _Page(head + data, len(cells), size, cells.min().tobytes(), cells.max().tobytes())
+        least, greatest = cells.min().tobytes(), cells.max().tobytes()
+        if least == greatest:
+            return _page_of_one_number(least, len(cells))
+        return _page_of_numbers(cells, least, greatest)
+
+
+def _page_of_numbers(cells: Numbers, least: bytes, greatest: bytes) -> _Page:
+    data = _packed(cells)
+    head = _page_head(_NumberColumn.encoding, len(cells), len(data), len(data))
+    return _Page(head + data, len(cells), len(head) + len(data), least, greatest)
+
+
+@lru_cache(maxsize=16)
+def _page_of_one_number(cell: bytes, count: int) -> _Page:
+    """Most ledgers leave some columns 0."""
+    return _page_of_numbers(np.frombuffer(cell * count, f"<i{len(cell)}"), cell, cell)
 
 
 class _TextColumn:
@@ -87,10 +99,13 @@ class _TextColumn:
 
     def page(self, rows: slice) -> _Page:
         if self._starts is None:
-            return _page_without_texts(rows.stop - rows.start)
+            return _page_of_one_text(b"", rows.stop - rows.start)
+        least, greatest = extremes_of(self._texts, rows)
+        if least == greatest:
+            return _page_of_one_text(least, rows.stop - rows.start)
         starts = self._starts[rows.start : rows.stop + 1]
         utf8 = memoryview(self._utf8)[starts[0] : starts[-1]]
-        return _page_of_texts(np.diff(starts).astype("<i4"), utf8, extremes_of(self._texts, rows))
+        return _page_of_texts(np.diff(starts).astype("<i4"), utf8, (least, greatest))
 
 
 def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:
@@ -101,10 +116,10 @@ def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[b
     return _Page(head + data, len(lengths), len(head) + len(cells), *extremes)
 
 
-@lru_cache(maxsize=2)
-def _page_without_texts(count: int) -> _Page:
-    """Most ledgers leave some columns empty."""
-    return _page_of_texts(np.zeros(count, "<i4"), b"", (b"", b""))
+@lru_cache(maxsize=8)
+def _page_of_one_text(text: bytes, count: int) -> _Page:
+    """Most ledgers leave some columns empty, and many have one caller."""
+    return _page_of_texts(np.full(count, len(text), "<i4"), text * count, (text, text))
 
 
 def _page_head(encoding: Value, count: int, size_unpacked: int, size: int) -> bytes:

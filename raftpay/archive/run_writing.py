@@ -28,7 +28,7 @@ STEP_PAGES: Final = 512
 _FLUSHED_PAGES_MIN: Final = 32
 _NO_ENTRIES: Final = Entries(np.empty(0, np.uint64), np.empty(0, np.uint32))
 
-# Writes pages, without their checksums yet, from this number on.
+# Writes pages with these contents, from this number on.
 _Write = Callable[[int, NDArray[np.uint8]], None]
 
 
@@ -133,7 +133,7 @@ def write_run(file: DiskFile, head: Head, parts: Iterable[Entries]) -> Steps:
         if len(pages):
             file.pwrite(checked(pages, number, start), number * PAGE_BYTES)
         if len(pages) >= _FLUSHED_PAGES_MIN:
-            file.begin_flush(pages.size, number * PAGE_BYTES)
+            file.begin_flush(len(pages) * PAGE_BYTES, number * PAGE_BYTES)
 
     bloom, levels = _FilterWriter(layout.filter, write), [_LevelWriter(*level, write) for level in layout.levels]
     for entries in parts:
@@ -158,7 +158,7 @@ class _LevelWriter:
         held = _joined((self._held, entries)) if len(self._held) else entries
         assert len(held) <= self.left, "the run has more entries than its head says"
         count = len(held) if len(held) == self.left else len(held) - len(held) % PAGE_ENTRIES
-        pages = np.zeros((-(-count // PAGE_ENTRIES), PAGE_BYTES), np.uint8)
+        pages = np.zeros((-(-count // PAGE_ENTRIES), CONTENT_BYTES), np.uint8)
         for column, start in ((held.prints, 0), (held.offsets, OFFSETS_START)):
             cells = np.zeros((len(pages), PAGE_ENTRIES), column.dtype)
             cells.reshape(-1)[:count] = column[:count]
@@ -197,7 +197,7 @@ class _FilterWriter:
     def _flush(self) -> None:
         blocks, end = self._blocks, self._first + len(self._blocks)
         blocks[:, WORDS] = filters.checksums(blocks, np.arange(self._first, end, dtype=np.uint64), self._shape.salt)
-        pages = np.zeros((len(blocks) // BLOCKS_PER_PAGE, PAGE_BYTES), np.uint8)
+        pages = np.zeros((len(blocks) // BLOCKS_PER_PAGE, CONTENT_BYTES), np.uint8)
         pages[:, : BLOCKS_PER_PAGE * BLOCK_BYTES] = blocks.view(np.uint8).reshape(len(pages), -1)
         self._write(self._shape.first_page + self._first // BLOCKS_PER_PAGE, pages)
         self._first = end

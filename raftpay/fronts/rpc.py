@@ -59,6 +59,7 @@ class _Connection(asyncio.Protocol):
         self._backlog: deque[RpcMessage] = deque()
         # Started but not answered.
         self.in_flight = 0
+        self.sent_several = False
         # A request is being started; more may have come with it.
         self._is_beginning = False
         # Responses of this turn of the event loop, written together at its end.
@@ -137,6 +138,7 @@ class _Connection(asyncio.Protocol):
         if (part_bytes := self._decoder.part_bytes) or self._is_part_known:
             self._is_part_known = part_bytes > 0
             self._front.patience.received(self, part_bytes, is_new=bool(messages), now_s=self._loop.time())
+        self.sent_several = len(messages) > 1
         for message in messages:
             if self._backlog or not self._has_room():
                 self._backlog.append(message)

@@ -176,16 +176,21 @@ cdef class Texts:
 
     cdef inline int add(self, Span text) except -1:
         """Adds a text, which may be one of this column."""
-        cdef size_t offset
         if text.size:
-            if self._size + text.size > Py_SIZE(self._data):
-                offset = <size_t>text.at - <size_t>PyByteArray_AS_STRING(self._data)
-                self.reserve(text.size)
-                if offset < <size_t>self._size:
-                    text.at = PyByteArray_AS_STRING(self._data) + offset
-            _copy(PyByteArray_AS_STRING(self._data) + self._size, text)
-            self._size += text.size
+            self._add_bytes(text)
         return _append[int64](self._ends, self._size)
+
+    cdef int _add_bytes(self, Span text) except -1:
+        """A function of its own, so that an empty text, as most are, costs no call."""
+        cdef size_t offset
+        if self._size + text.size > Py_SIZE(self._data):
+            offset = <size_t>text.at - <size_t>PyByteArray_AS_STRING(self._data)
+            self.reserve(text.size)
+            if offset < <size_t>self._size:
+                text.at = PyByteArray_AS_STRING(self._data) + offset
+        _copy(PyByteArray_AS_STRING(self._data) + self._size, text)
+        self._size += text.size
+        return 0
 
     cdef inline int take_back(self) except -1:
         _shorten(self._ends, 1)

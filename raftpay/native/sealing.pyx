@@ -333,5 +333,5 @@ def packed_rows(tuple columns not None, array places not None):
 
 
 include "sealing_index.pxi"
-include "sealing_reads.pxi"
+include "sealing_pages.pxi"
 include "sealing_syncs.pxi"

@@ -72,7 +72,7 @@ class Machine:
 
     archive: has the rows that the ledger no longer keeps in memory; None if it keeps them all.
     epoch: of the books. While they are closed, commands are not carried out.
-    on_applied: each is called after each command.
+    on_applied: each is called after each command. on_loaded: called when a loaded state has taken over.
     on_job: called with a job of `prepare`. If it runs the job, nothing may be prepared until that is done.
     on_sample: called after the first command in each second of the ledger's time, and so after the same entries on all
         nodes, with the entry's index, a digest of part of the ledger, and how many such digests cover all of it.
@@ -82,6 +82,7 @@ class Machine:
         self._ledger, self._archive = ledger, archive
         self.epoch = _FIRST_EPOCH
         self.on_applied: list[Callable[[], None]] = []
+        self.on_loaded: Callable[[], None] = lambda: None
         self.on_job: Callable[[Job], None] = lambda job: None
         self.on_sample: Callable[[int, int, int], None] | None = None
         # The latest samples, by the index of their entries; in a standby that of the log that it follows.
@@ -169,7 +170,8 @@ class Machine:
             raise CorruptionError(f"snapshot: {error}. It is not used; use an older one or a peer's") from error
 
         def begin() -> object:
-            self.epoch = epoch
-            return become()
+            self.epoch, was = epoch, become()
+            self.on_loaded()
+            return was
 
         return begin

@@ -53,6 +53,9 @@ class Outlet(Protocol):
     in_flight: int
     """How many of its requests have been started and not answered."""
 
+    sent_several: bool
+    """Whether its latest request arrived together with others."""
+
     lineage: int | None
     """Of the books that the other end knows; None if it did not say."""
 

@@ -190,7 +190,7 @@ class GroupCommit:
         self._queue.add(self._timed(call, request, is_single=is_single))
         if self._is_pump_due:
             return
-        if self._is_lone_caller and not self._in_flight:
+        if self._is_lone_caller and not self._in_flight and not call.outlet.sent_several:
             self._pump()
         elif self._has_room():
             # Not at once: everything else that arrives in this turn of the event loop belongs to the same command.

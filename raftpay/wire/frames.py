@@ -37,7 +37,7 @@ class Lane(IntEnum):
     FILES = 2
 
 
-def encode_frame(payload: bytes, flags: int = 0) -> bytes:
+def encode_frame(payload: bytes | memoryview, flags: int = 0) -> bytes:
     """One frame. Without flags: a whole, urgent payload."""
     return _HEADER.pack(flags << _FLAGS_SHIFT | len(payload), crc32c(payload, flags)) + payload
 
@@ -46,10 +46,9 @@ def encode_frames(payload: bytes, lane: Lane) -> list[bytes]:
     """Split the payload into as many frames as it needs."""
     if len(payload) <= PIECE_BYTES:
         return [encode_frame(payload, lane)]
-    starts = range(0, len(payload), PIECE_BYTES)
+    view, starts = memoryview(payload), range(0, len(payload), PIECE_BYTES)
     return [
-        encode_frame(payload[start : start + PIECE_BYTES], lane | (_MORE if start < starts[-1] else 0))
-        for start in starts
+        encode_frame(view[start : start + PIECE_BYTES], lane | (_MORE if start < starts[-1] else 0)) for start in starts
     ]
 
 
@@ -113,7 +112,7 @@ class FrameDecoder:
             if start + length > size:
                 break
             position = start + length
-            piece = bytes(received[start:position])
+            piece = data[start:position] if received is data else bytes(memoryview(received)[start:position])
             if crc32c(piece, flags) != crc:
                 raise FrameError(f"a frame of {length} bytes has a wrong crc: it was damaged in transit")
             if flags & _MORE:

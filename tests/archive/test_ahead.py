@@ -38,6 +38,8 @@ def deriving_threads():
 
 
 def assert_whole(archive):
+    while archive.index.has_work:
+        run(archive.index.work())
     own, leader = archive.disk.root / "index", archive.disk.root.with_name("leader") / "index"
     assert sorted(file.name for file in own.iterdir()) == sorted(file.name for file in leader.iterdir())
     assert all(file.read_bytes() == (leader / file.name).read_bytes() for file in own.glob("*.lookup"))
@@ -124,6 +126,8 @@ def test_merges_skip_levels_and_end_with_the_same_runs(tmp_path, monkeypatch, ow
         monkeypatch.setattr(Index, "_merge", lambda index, group: merges.append(len(group)) or merge(index, group))
 
         run(behind.take_in())
+        while behind.index.has_work:
+            run(behind.index.work())
 
         assert [one.name for one in behind.index.runs] == [one.name for one in leader.index.runs]
         assert merges.count(4) >= 4

@@ -2,6 +2,7 @@
 
 import itertools
 from array import array
+from contextlib import closing
 from random import Random
 
 import pytest
@@ -12,9 +13,12 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.archive.index import Index
 from raftpay.archive.keys import Hasher
+from raftpay.archive.pages import CONTENT_BYTES
 from raftpay.archive.scrub import check_derived
+from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed import FailedId, RowQuery
 from raftpay.ledger.slices import at_once
+from raftpay.storage.disk import RealDisk
 from raftpay.storage.sim_disk import SimDisk
 from tests.archive.histories import CODES, CURRENCIES, PAIRS, PLAIN, REFERENCES, HistoryMaker, run
 from tests.ledger.sealed_in_memory import SealedInMemory
@@ -37,9 +41,9 @@ class EagerArchive(Archive):
 class SideBySide:
     """The same segments on a disk and in a list."""
 
-    def __init__(self, dice: Random) -> None:
+    def __init__(self, dice: Random, disk=None) -> None:
         self.dice = dice
-        self.disk = SimDisk()
+        self.disk = disk or SimDisk()
         self.archive = EagerArchive.open(self.disk, "pay-1", PLAIN, cache_bytes=dice.choice((0, 5000, 1 << 20)))
         self.plain = SealedInMemory()
         self.maker = HistoryMaker(dice)
@@ -98,8 +102,9 @@ def check_rows(pair: SideBySide) -> None:
         assert at_once(pair.files.rows(query, currencies)) == at_once(pair.plain.rows(query, currencies)), query
     first, last = query.first, min(query.last, query.first + 100)
     assert at_once(pair.files.balanced_rows(first, last)) == at_once(pair.plain.balanced_rows(first, last))
-    rows = pair.dice.sample(range(query.last + 1), min(query.last, 40))
-    assert at_once(pair.files.targeting(rows, end=query.last)) == at_once(pair.plain.targeting(rows, end=query.last))
+    for count in (3, 40):
+        rows, end = pair.dice.sample(range(query.last + 1), min(query.last, count)), query.last
+        assert at_once(pair.files.targeting(rows, end=end)) == at_once(pair.plain.targeting(rows, end=end))
 
 
 def check_accounts(pair: SideBySide) -> None:
@@ -122,6 +127,60 @@ def test_every_question_is_answered_as_from_a_list(seed: int, segments: int, row
     check_ids(pair)
     check_rows(pair)
     check_accounts(pair)
+
+
+@pytest.mark.parametrize(("seed", "mask"), [(1, 2**64 - 1), (2, 2**64 - 1), (3, 2**63 + 63)])
+def test_so_it_is_from_real_files_which_compiled_code_reads(tmp_path, monkeypatch, seed, mask):
+    of = Hasher.of
+    monkeypatch.setattr(Hasher, "of", lambda *arguments: array("Q", (one & mask for one in of(*arguments))))
+    pair = SideBySide(Random(seed), RealDisk(tmp_path))
+    with closing(pair.archive):
+        pair.seal(5, 150)
+
+        for id_ in pair.plain.by_id:
+            assert at_once(pair.files.find([id_])) == at_once(pair.plain.find([id_]))
+        for row in range(end := len(pair.plain.movements)):
+            assert at_once(pair.files.targeting([row], end=end)) == at_once(pair.plain.targeting([row], end=end))
+        for _ in range(10):
+            check_rows(pair)
+
+
+def test_a_rows_texts_are_read_with_its_numbers_however_few_rows_have_any():
+    pair, dice = SideBySide(Random(2)), Random(2)
+    pair.maker.is_new = True
+    rows = pair.maker.segment(6000)
+    references = [dice.randbytes(60).hex() * (place % 2000 < 300) for place in range(len(rows.cells.ids))]
+    rows.cells.references = joined_texts([references])
+    run(pair.archive.seal(rows))
+    lookup, waits = pair.archive.lookup(0), 0
+    pieces, pages = lookup._pages.pieces, []
+    lookup._pages.pieces = lambda spans: pages.append({at // CONTENT_BYTES for n, at in spans if n}) or pieces(spans)
+
+    for place, reference in enumerate(references):
+        assert lookup.row(place)["reference"] == reference
+        waits += bool(reference) and not pages[-1] <= pages[-2]
+
+    assert waits < sum(map(bool, references)) / 10
+
+
+def test_a_search_uses_what_was_read_ahead_for_it_once_and_only_if_no_segment_has_come(monkeypatch):
+    pair, reads, try_few = SideBySide(Random(4)), [], Index.try_few
+    monkeypatch.setattr(Index, "try_few", lambda *arguments: reads.append(1) or try_few(*arguments))
+    pair.seal(2, 12)
+    files = pair.files
+
+    def reads_of(reference, limit):
+        query, currencies = RowQuery(0, 10**6, limit, reference=reference), pair.maker.books.currencies
+        reads.clear()
+        assert at_once(files.rows(query, currencies)) == at_once(pair.plain.rows(query, currencies))
+        return int(bool(reads))
+
+    one, other = [*filter(None, REFERENCES)][:2]
+    assert [reads_of(one, 0), reads_of(one, 99), reads_of(one, 99)] == [1, 0, 1]
+    assert [reads_of(one, 0), reads_of(other, 99)] == [1, 1]
+    reads_of(one, 0)
+    pair.seal(1, 30)
+    assert reads_of(one, 99) == 1
 
 
 def test_the_answers_are_the_same_after_a_restart() -> None:

@@ -3,6 +3,7 @@
 import os
 import tracemalloc
 from array import array
+from contextlib import closing
 from itertools import accumulate, islice
 from pathlib import Path
 from random import Random
@@ -18,6 +19,7 @@ from raftpay.archive import filters, keys, run_writing
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.archive.keys import Entries, Hasher, Kind, Packed
+from raftpay.archive.pages import PageDamagedError
 from raftpay.archive.reading import Reading
 from raftpay.archive.run_writing import merged, merged_head, publish_run
 from raftpay.archive.runs import Head, Run
@@ -75,6 +77,33 @@ def test_a_merged_run_leads_from_each_key_to_its_rows_in_order(sizes, monkeypatc
             expected = [ordinal for ordinal in rows.get(one, []) if ordinal in part]
             assert [*whole.ordinals(one, part)] == expected
             assert [*whole.ordinals(one, part[::-1])] == expected[::-1]
+
+
+@compiled
+@pytest.mark.parametrize("size", [0, 1, 341, 342, 5000, 120_000])
+def test_compiled_code_finds_the_same_few_and_leaves_damage_to_python(tmp_path, size):
+    dice, disk = Random(size), RealDisk(tmp_path)
+    disk.make_folder("index")
+    frequent = [0, 2**63, 2**64 - 1, dice.getrandbits(64)]
+    prints = [dice.choice(frequent) if dice.random() < 0.3 else dice.getrandbits(64) for _ in range(size)]
+    rows, head = {}, written(disk, 0, prints, base=2**33)
+    for ordinal, one in enumerate(prints, head.base):
+        rows.setdefault(one, []).append(ordinal)
+    # Those at the ends of pages, too.
+    keys_ = [*frequent, 17, *sorted(prints)[340::341], *sorted(prints)[::341]]
+    with closing(reader(disk, "index/0", head)) as whole, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Run, "ordinals", None)
+        for asked in (*([one] for one in keys_), keys_[3:9]):
+            expected = [ordinal for one in asked for ordinal in rows.get(one, [])]
+            for count_max, is_sifted in ((2, True), (size, False)):
+                assert whole.few(array("Q", asked), count_max, is_sifted=is_sifted) == expected[: count_max + 1]
+    for page in (whole.layout.levels[0][0], whole.layout.levels[-1][0]) if size else ():
+        with closing(disk.open("index/0")) as file, closing(reader(disk, "index/0", head)) as damaged:
+            byte = file.pread(1, 4096 * page + 4000)
+            file.pwrite(bytes([byte[0] ^ 1]), 4096 * page + 4000)
+            with pytest.raises(PageDamagedError):
+                damaged.few(array("Q", [min(prints)]), 2, is_sifted=True)
+            file.pwrite(byte, 4096 * page + 4000)
 
 
 def test_a_merge_needs_the_same_memory_for_any_size(tmp_path, monkeypatch):

@@ -25,6 +25,7 @@ class Collected:
     in_flight = 1
     lineage: int | None = None
     last_write = None
+    sent_several = True
 
     def __init__(self, caller: Caller = LOCAL) -> None:
         self.caller = caller

@@ -5,11 +5,12 @@ import threading
 
 import pytest
 
+from raftpay.archive.index import Index
 from raftpay.archive.reading import Reading
 from raftpay.ledger import CreateTransferResult, Transfer
 from tests.node.cluster import run_scenario, until
 from tests.node.test_scrubbing import IDLE, RunCluster, begin, bytes_of, flip, mended
-from tests.node.test_sealing import results_of, sealed
+from tests.node.test_sealing import pay, results_of, sealed
 
 SETTINGS = IDLE + "[history]\ncache_bytes_max = 4096\n"
 AGAIN = Transfer("t0", "alice", "bob", 987_654)
@@ -63,5 +64,33 @@ def test_an_id_is_refused_while_its_run_is_corrupt_and_the_run_is_rebuilt(run_cl
 
             await mended(node)
             assert bytes_of(node, run.name) == before
+
+    run_scenario(scenario)
+
+
+def test_a_search_reads_sealed_rows_while_it_waits_for_a_majority_and_still_sees_later_ones(run_cluster, monkeypatch):
+    async def scenario() -> None:
+        async with run_cluster(SETTINGS, start=False) as cluster:
+            client = await begin(cluster, 0)
+            await results_of(client, Transfer("old", "alice", "bob", 1, reference="r"))
+            await pay(client, 0, 400)
+            await until(sealed(cluster, 4))
+            leader, may_go_on, found = await cluster.leader(), asyncio.Event(), []
+            read_barrier, try_few = leader.raft.read_barrier, Index.try_few
+
+            async def slow_barrier():
+                await may_go_on.wait()
+                await read_barrier()
+
+            monkeypatch.setattr(leader.raft, "read_barrier", slow_barrier)
+            monkeypatch.setattr(Index, "try_few", lambda *given: found.append(try_few(*given)) or found[-1])
+
+            search = client.send("query_transfers", {"reference": "r"})
+            await until(lambda: bool(found))
+            await results_of(client, Transfer("new", "alice", "bob", 1, reference="r"))
+            may_go_on.set()
+
+            assert [one["id"] for one in (await client.result(search))["items"]] == ["old", "new"]
+            assert found == [[0]]
 
     run_scenario(scenario)

@@ -264,6 +264,8 @@ def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: Ru
             back = cluster.nodes[away.name]
             await until(lambda: back.raft.applied_index == leader.raft.applied_index)
 
+            await until(lambda: not back.replica.archive.index.has_work)
+            assert len(back.replica.archive.index.runs[0].segments) == 4
             assert back.raft.snapshot_index > 1
             assert back.replica.snapshots.newest is not None
             named = {file.name for file in back.replica.snapshots.newest.header.files}

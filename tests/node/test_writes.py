@@ -1,5 +1,6 @@
 """Writes through real sockets, the group commit and the log of three nodes."""
 
+import asyncio
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 
@@ -116,6 +117,26 @@ def test_requests_that_arrive_together_become_one_command(run_cluster: RunCluste
             ids = [event.id for command in commands for request in command.requests for event in request.events]
             assert ids == [f"t{i}" for i in range(100)]
             assert [timestamp for timestamp, _ in answers] == sorted(timestamp for timestamp, _ in answers)
+
+    run_scenario(scenario)
+
+
+def test_a_lone_request_waits_for_no_turn_of_the_loop(run_cluster: RunCluster) -> None:
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            leader = await cluster.leader()
+            await (await cluster.client(leader)).create_accounts("alice", "bob")
+            commit, outlet, seen = leader.service.group_commit, Collected(), []
+            await until(lambda: not commit.in_flight_count and not commit._is_pump_due)
+            outlet.sent_several, call = False, RpcCall(outlet, 1)
+            loop = asyncio.get_running_loop()
+            leader.replica.machine.on_applied.append(lambda: loop.call_soon(lambda: seen.append(call.is_open)))
+
+            commit.submit(call, check_create_transfers(msgspec.msgpack.encode([payment("t")])))
+
+            assert (commit.in_flight_count, call.is_open) == (1, True)
+            await until(lambda: bool(seen))
+            assert (seen[0], call.is_refused) == (False, False)
 
     run_scenario(scenario)
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftpay.errors import CorruptionError, DataDirectoryError, DiskFullError, FormatVersionError, UnreadableError
+from raftpay.storage.files import write_file
 from raftpay.storage.records import cluster_hash
 from raftpay.storage.sim_disk import PowerLossError, SimDisk
 from raftpay.storage.snapshots import (
@@ -17,7 +18,7 @@ from raftpay.storage.snapshots import (
     part_name,
     snapshot_name,
 )
-from raftpay.storage.state_files import StateFile
+from raftpay.storage.state_files import StateFile, encode_list
 
 CLUSTER = "pay-1"
 MEMBERS = b"whoever they are"
@@ -260,3 +261,21 @@ def test_a_fetched_file_that_cannot_be_read_back_is_removed_and_so_fetched_anew(
         finish(store.receive_file(part, wanted))
 
     assert not disk.exists(part)
+
+
+def test_lists_are_fetched_first_and_then_all_files_in_their_order() -> None:
+    disk, part = SimDisk(), part_name(bytes(32))
+    old, new = ([StateFile(f"archive/{n}.parquet", 1, bytes([n]) * 32) for n in ns] for ns in ((1, 2), (3, 4)))
+    data = encode_list(old)
+    listed = StateFile("archive/2.list", len(data), hashlib.sha256(data).digest())
+    store, written = reopened(disk), Written()
+    finish(store.write(SnapshotHeader(store.cluster, 7, 2, MEMBERS, [listed, *new]), iter([b"books"]), written))
+    disk.rename(written.info.name, part)
+    disk.make_folder("archive")
+    first, then = [], []
+
+    finish(store.lacking(part, first))
+    finish(write_file(disk, listed.name, [data]))
+    finish(store.lacking(part, then))
+
+    assert (first, then) == ([listed], old + new)

@@ -1,5 +1,5 @@
-# Reads of a few checked pages (archive/pages.py, runs.py). Part of sealing.pyx.
-# They return None if a page is corrupt, or cannot be had without waiting. The Python code then finds out which.
+# Checked pages (archive/pages.py, runs.py). Part of sealing.pyx.
+# Reads return None if a page is corrupt, or cannot be had without waiting. The Python code then finds out which.
 
 from cpython.buffer cimport PyBUF_READ
 from cpython.memoryview cimport PyMemoryView_FromMemory
@@ -27,11 +27,45 @@ cdef bint _read(const Source *source, void *to, size_t size, int64 offset) noexc
         return read_waiting(source.descriptor, <char *>to, size, offset)
 
 
-cdef bint _is_intact(const char *page, int64 number, uint32_t first_crc) except -1:
+cdef uint32_t _crc_of(const char *page, int64 number, uint32_t first_crc) except? 0:
     """As archive.pages._crc_of."""
-    cdef uint32_t crc, seed = <uint32_t>(first_crc + number) if number else 0
+    cdef uint32_t seed = <uint32_t>(first_crc + number) if number else 0
+    return crc32c(PyMemoryView_FromMemory(<char *>page, CONTENT_BYTES, PyBUF_READ), seed)
+
+
+cdef bint _is_intact(const char *page, int64 number, uint32_t first_crc) except -1:
+    cdef uint32_t crc
     memcpy(&crc, page + CONTENT_BYTES, 4)
-    return crc32c(PyMemoryView_FromMemory(<char *>page, CONTENT_BYTES, PyBUF_READ), seed) == crc
+    return _crc_of(page, number, first_crc) == crc
+
+
+def paged(const uint8_t[::1] content not None, int64 first, uint32_t first_crc):
+    """As archive.pages.paged."""
+    cdef Py_ssize_t place, size, count = (len(content) + CONTENT_BYTES - 1) // CONTENT_BYTES
+    cdef bytes pages = PyBytes_FromStringAndSize(NULL, count * PAGE_BYTES)
+    cdef char *page = PyBytes_AS_STRING(pages)
+    cdef uint32_t crc
+    for place in range(count):
+        size = min(<Py_ssize_t>CONTENT_BYTES, len(content) - place * CONTENT_BYTES)
+        memcpy(page, &content[place * CONTENT_BYTES], size)
+        memset(page + size, 0, CONTENT_BYTES - size)
+        crc = _crc_of(page, first + place, first_crc)
+        memcpy(page + CONTENT_BYTES, &crc, 4)
+        page += PAGE_BYTES
+    return pages
+
+
+def content_of(bytes pages not None, int64 first, uint32_t first_crc):
+    """The inverse of `paged`, with the padding."""
+    cdef Py_ssize_t place, count = len(pages) // PAGE_BYTES
+    cdef bytes content = PyBytes_FromStringAndSize(NULL, count * CONTENT_BYTES)
+    cdef const char *page = pages
+    for place in range(count):
+        if not _is_intact(page, first + place, first_crc):
+            return None
+        memcpy(PyBytes_AS_STRING(content) + place * CONTENT_BYTES, page, CONTENT_BYTES)
+        page += PAGE_BYTES
+    return content
 
 
 def pieces(int descriptor, uint32_t first_crc, list spans not None, bint may_wait):
