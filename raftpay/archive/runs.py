@@ -189,7 +189,7 @@ class Run:
 
     def few(self, prints: "array[int]", count_max: int, *, is_sifted: bool) -> list[int] | None:
         """All ordinals that these fingerprints lead to, or else one more than so many. None if this work may not wait,
-        and the disk has only begun to read. is_sifted: ask the filter first.
+        and a page is corrupt or still being read. is_sifted: ask the filter first.
         """
         pages, base = self._open()[1], self.head.base
         if pages.descriptor is not None:

@@ -20,7 +20,7 @@ from raftpay.raft.state_machine import RETRY_S, StateMachine
 from raftpay.storage.background import Done, Steps
 from raftpay.storage.records import without_advice
 from raftpay.storage.snapshots import FOLDER, SnapshotInfo, SnapshotStore, Written, part_name, snapshot_name
-from raftpay.storage.state_files import StateFile
+from raftpay.storage.state_files import StateFile, first_to_fetch
 
 logger = logging.getLogger("raftpay.raft")
 
@@ -222,7 +222,7 @@ class Fetching:
             elif self.offer is offer:
                 wanted = {part_name(digest) for digest in (offer.digest, *(file.digest for file in lacking))}
                 self.store.forget(name for name in self.store.parts() if name not in wanted)
-                self.lacking.extend(lacking)
+                self.lacking.extend(first_to_fetch(lacking))
                 self._go_on()
 
         self.run(self._take_in(offer, lacking, written, loaded), done)

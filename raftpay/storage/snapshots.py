@@ -27,7 +27,7 @@ from raftpay.storage.background import Steps
 from raftpay.storage.disk import Disk, DiskFile
 from raftpay.storage.files import put_in_place, write_file
 from raftpay.storage.records import REBUILD_ADVICE, check_cluster, cluster_hash
-from raftpay.storage.state_files import LIST_SUFFIX, StateFile, with_listed
+from raftpay.storage.state_files import StateFile, with_listed
 
 FORMAT_VERSION: Final = 2
 FOLDER: Final = "snapshots"
@@ -142,8 +142,7 @@ class SnapshotStore:
     def lacking(self, part: str, files: list[StateFile]) -> Steps:
         """Find the files of a fetched snapshot that are missing here; of equal ones only one.
 
-        The files of a list are known once the list is here. So lists come first and alone: a node can use no file
-        before it has the older ones.
+        The files of a list are known once the list is here.
 
         CorruptionError: it is not a snapshot, and was removed.
         """
@@ -157,7 +156,7 @@ class SnapshotStore:
             file.close()
         yield
         lacking = {file.digest: file for file, is_here in with_listed(self.disk, header.files) if not is_here}
-        files += [file for file in lacking.values() if file.name.endswith(LIST_SUFFIX)] or lacking.values()
+        files += lacking.values()
 
     def receive(self, part: str, index: int, term: int, written: Written) -> Steps:
         """Turn a completely fetched file into a snapshot. CorruptionError: it is not one, and was removed."""

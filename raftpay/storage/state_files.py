@@ -61,3 +61,8 @@ def with_listed(disk: Disk, files: Iterable[StateFile]) -> Iterator[tuple[StateF
                 is_here = False
         yield file, is_here
         yield from listed if is_here else ()
+
+
+def first_to_fetch(lacking: list[StateFile]) -> list[StateFile]:
+    """The lists, if any are lacking: they name older files, and a node can use no file before it has the older ones."""
+    return [file for file in lacking if file.name.endswith(LIST_SUFFIX)] or lacking

@@ -38,6 +38,7 @@ class SyncThread:
         if self._has_pipes:
             (self._orders_out, self._orders), (self._outcomes, self._outcomes_in) = os.pipe(), os.pipe()
             loop.add_reader(self._outcomes, self._report)
+            os.set_blocking(self._outcomes, True)  # `_wait` needs that, and uvloop has just turned it off.
         self._thread = threading.Thread(target=self._run, name="raftpay fsync", daemon=True)
         self._thread.start()
 

@@ -18,7 +18,7 @@ from raftpay.storage.snapshots import (
     part_name,
     snapshot_name,
 )
-from raftpay.storage.state_files import StateFile, encode_list
+from raftpay.storage.state_files import StateFile, encode_list, first_to_fetch
 
 CLUSTER = "pay-1"
 MEMBERS = b"whoever they are"
@@ -278,4 +278,4 @@ def test_lists_are_fetched_first_and_then_all_files_in_their_order() -> None:
     finish(write_file(disk, listed.name, [data]))
     finish(store.lacking(part, then))
 
-    assert (first, then) == ([listed], old + new)
+    assert (first_to_fetch(first), first_to_fetch(then)) == ([listed], old + new)

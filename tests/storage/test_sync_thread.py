@@ -27,6 +27,11 @@ def journal(tmp_path):
         yield opened
 
 
+@pytest.fixture(params=["asyncio", "uvloop"])
+def run(request):
+    return pytest.importorskip(request.param).run
+
+
 @pytest.fixture
 def in_python(monkeypatch):
     """The jobs that Python has run."""
@@ -51,7 +56,7 @@ async def syncing(journal):
         await asyncio.to_thread(thread.stop)
 
 
-def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, in_python):
+def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, run, in_python):
     async def scenario():
         async with syncing(journal) as (submit, reports):
             for number in range(60):
@@ -65,12 +70,12 @@ def test_usual_jobs_need_no_python_and_those_of_a_new_segment_do(journal, in_pyt
                 assert (job in in_python) == (job.is_linking or len(job.segments) > 1 or not IS_COMPILED)
         assert reports.empty()
 
-    asyncio.run(scenario())
+    run(scenario())
     assert len(in_python) >= 12
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="others may sync /dev/null")
-def test_a_failed_fsync_is_reported_and_final(journal):
+def test_a_failed_fsync_is_reported_and_final(journal, run):
     async def scenario():
         async with syncing(journal) as (submit, reports):
             cannot_be_synced = os.open(os.devnull, os.O_RDWR)
@@ -82,11 +87,11 @@ def test_a_failed_fsync_is_reported_and_final(journal):
             journal.complete_sync(job)
         assert journal.synced_index == 1
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
 @pytest.mark.skipif(not IS_COMPILED, reason="a job of Python holds a lock instead")
-def test_a_truncation_waits_for_the_running_fsync_which_is_still_reported_once(journal):
+def test_a_truncation_waits_for_the_running_fsync_which_is_still_reported_once(journal, run):
     async def scenario():
         async with syncing(journal) as (submit, reports):
             for _ in range(5):
@@ -97,11 +102,11 @@ def test_a_truncation_waits_for_the_running_fsync_which_is_still_reported_once(j
                 assert journal.complete_sync(job) == 1
         assert reports.empty()
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
 @pytest.mark.skipif(not hasattr(os, "fdatasync"), reason="macOS syncs in another way")
-def test_a_wrapped_fdatasync_is_called(journal, monkeypatch):
+def test_a_wrapped_fdatasync_is_called(journal, run, monkeypatch):
     """`raftpay local slow --disk` relies on it."""
     calls = []
     monkeypatch.setattr(os, "fdatasync", lambda descriptor: calls.append(descriptor))
@@ -112,10 +117,10 @@ def test_a_wrapped_fdatasync_is_called(journal, monkeypatch):
             await reports.get()
         assert calls == [job.segments[0].file.fileno()]
 
-    asyncio.run(scenario())
+    run(scenario())
 
 
-def test_a_stop_reports_the_running_job_and_leaves_no_thread_and_no_file(journal):
+def test_a_stop_reports_the_running_job_and_leaves_no_thread_and_no_file(journal, run):
     async def scenario():
         threads, before = set(threading.enumerate()), os.listdir("/dev/fd")
         async with syncing(journal) as (submit, reports):
@@ -124,4 +129,4 @@ def test_a_stop_reports_the_running_job_and_leaves_no_thread_and_no_file(journal
         assert len(os.listdir("/dev/fd")) <= len(before)
         assert "raftpay fsync" not in [thread.name for thread in set(threading.enumerate()) - threads]
 
-    asyncio.run(scenario())
+    run(scenario())

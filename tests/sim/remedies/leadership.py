@@ -33,7 +33,7 @@ def refuse_proposals(applier: Applier) -> None:
         done(None, NotLeaderError(None))
 
 
-def join_round(reads: LinearizableReads, call: Call, steps: Iterator[None]) -> None:
+def join_round(reads: LinearizableReads, call: Call, steps: Iterator[None], ahead: object = None) -> None:
     if reads._has_room(call):
         (reads._waiting if reads._round is None else reads._served).append((call, steps))
         if reads._round is None:
