@@ -86,11 +86,12 @@ def test_a_search_reads_sealed_rows_while_it_waits_for_a_majority_and_still_sees
             monkeypatch.setattr(Index, "try_few", lambda *given: found.append(try_few(*given)) or found[-1])
 
             search = client.send("query_transfers", {"reference": "r"})
-            await until(lambda: bool(found))
+            await until(lambda: [0] in found and not leader.service.reads._due.count)
+            found.clear()
             await results_of(client, Transfer("new", "alice", "bob", 1, reference="r"))
             may_go_on.set()
 
             assert [one["id"] for one in (await client.result(search))["items"]] == ["old", "new"]
-            assert found == [[0]]
+            assert not found
 
     run_scenario(scenario)
