@@ -58,16 +58,20 @@ class Asides:
 
     def __init__(self, name: str, trace: Trace, counts: Counts) -> None:
         self._name, self._trace, self._counts = name, trace, counts
-        self._latest = float("-inf"), ""
+        # The latest time of each node that has.
+        self._known_s: dict[str, float] = {}
 
     def received(self, peer: str, ping: Ping) -> None:
         if ping.vitals.aside_s is not None:
-            self._latest = max(self._latest, (self._trace.now_s() - ping.vitals.aside_s, peer))
+            # Pings repeat their figures for a second, and may be delayed: the earliest guess at a time is the best.
+            at_s, known_s = self._trace.now_s() - ping.vitals.aside_s, self._known_s.get(peer, float("-inf"))
+            self._known_s[peer] = at_s if at_s > known_s + APART_S else min(at_s, known_s)
 
     def stepping_aside(self) -> None:
-        (latest_s, name), now_s = self._latest, self._trace.now_s()
+        latest_s, name = max(((at_s, name) for name, at_s in self._known_s.items()), default=(float("-inf"), ""))
+        now_s = self._trace.now_s()
         self._trace.note("steps aside", self._name)
         if now_s - latest_s < APART_S:
             raise self._trace.violated("no flapping", f"{self._name} steps aside {now_s - latest_s:.3f} s after {name}")
-        self._latest = now_s, self._name
+        self._known_s[self._name] = now_s
         self._counts.asides += 1

@@ -42,6 +42,10 @@ def test_five_nodes_keep_their_promises_under_all_faults(seed: int) -> None:
     assert explain(Plan(seed, nodes=5)) == ""
 
 
+def test_a_ping_that_repeats_an_old_figure_is_no_sign_of_flapping() -> None:
+    assert explain(Plan(537051007958, nodes=5, requests=300)) == ""
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_nodes_keep_their_promises_under_one_kind_of_fault(kind: str) -> None:
     assert explain(Plan(FIRST_SEED, kinds=(kind,))) == ""
