@@ -23,7 +23,7 @@ from raftpay.ledger import (
     TransferQuery,
 )
 from raftpay.sim.clients import Ask, Operation
-from raftpay.sim.told import Told
+from raftpay.sim.told import Told, legs_of
 
 # Of the runs; and in those, of what payers would do.
 SHARE: Final = 0.4
@@ -99,11 +99,13 @@ class Applications:
 
     async def _retry_transaction(self, client: AsyncClient) -> None:
         if (transaction := self._told.last_transaction) is not None and not self._told.is_torn:
+            self._told.note_repeat(legs_of(transaction))
             self._told.by_outcome(transaction, await client.create_transaction(transaction))
 
     async def _retry_refused(self, client: AsyncClient) -> None:
         if self._told.last_refused is not None and not self._told.is_torn:
             transfer, result = self._told.last_refused
+            self._told.note_repeat([transfer])
             outcome = await client.create_transfer(transfer)
             # The reason is None if the deadline has passed.
             is_right = outcome.result is CreateTransferResult.ID_ALREADY_FAILED and outcome.reason in (result, None)

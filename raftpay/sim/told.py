@@ -43,6 +43,8 @@ class Told:
         self._answers: dict[str, TransactionOutcome] = {}
         self.last_transaction: Transaction | None = None
         self.last_refused: tuple[Transfer, CreateTransferResult] | None = None
+        # The ids that were sent again after their answer.
+        self._repeated: set[str] = set()
         # Another cluster goes on without the latest payments, while this one still answers queries.
         self.is_torn = False
         # In all answers, nanoseconds since the epoch; 0 before the first.
@@ -77,6 +79,10 @@ class Told:
         self.check_retry(transaction, outcome, is_right=self._answers.setdefault(transaction.id, again) == again)
         self.last_transaction = transaction
 
+    def note_repeat(self, transfers: Sequence[Transfer]) -> None:
+        """They are about to be sent again. A successor that has lost their refusal may make them."""
+        self._repeated.update(transfer.id for transfer in transfers)
+
     def check_retry(self, sent: object, outcome: object, *, is_right: bool) -> None:
         if not is_right and not self.is_torn:
             raise self._trace.violated("a retry gets the same answer", f"{sent} is now told {outcome}")
@@ -101,7 +107,8 @@ class Told:
         for transfer_id, found in zip(ids, ledger.lookup_transfers(ids), strict=True):
             transfer, words = self._sent[transfer_id]
             is_his = found is not None and found.flags == transfer.flags and found.target_id == transfer.target_id
-            if is_his is not self._is_made[transfer_id] and (is_his or transfer_id not in lost):
+            is_excused = self.is_torn and transfer_id in self._repeated if is_his else transfer_id in lost
+            if is_his is not self._is_made[transfer_id] and not is_excused:
                 raise self._trace.violated(
                     "what the payer was told last is true",
                     f"of {transfer} he was told {words!r}; the ledger has {found}",

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
+from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 
@@ -61,7 +62,9 @@ def bucket(s3_server: S3Server, monkeypatch: pytest.MonkeyPatch) -> str:
     # On a busy machine the server may pause for seconds.
     monkeypatch.setenv("AWS_READ_TIMEOUT", "60s")
     url = f"s3://{BUCKET}/{secrets.token_hex(8)}"
-    wait_until_it_works(lambda: open_store(url).put_new("ready/now", b"ready"))
+    # The first write makes the server's first volume. Only then does it begin to warm up, and to refuse writes.
+    for name in ("ready/first", "ready/now"):
+        wait_until_it_works(partial(open_store(url).put_new, name, b"ready"))
     return url
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from collections.abc import Callable, Coroutine
+from contextlib import nullcontext
 
 import pytest
 
@@ -10,7 +11,7 @@ from raftpay import CreateTransferResult, NotCommitted, Page, Transaction, Trans
 from raftpay.client import Outcomes
 from raftpay.client.answers import TRANSFER_RESULTS
 from raftpay.client.doubts import Doubts
-from raftpay.ledger import Ledger
+from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger
 from raftpay.operations import OPERATIONS
 from raftpay.sim.questions import Questions
 from raftpay.sim.run import Plan
@@ -48,6 +49,20 @@ def test_what_did_not_happen_and_is_in_no_books_is_true() -> None:
     told.by_error([PAYMENT], NotCommitted("as tried"))
 
     told.check(Ledger(), lost=())
+
+
+@pytest.mark.parametrize(("is_torn", "is_repeated"), [(False, False), (False, True), (True, False), (True, True)])
+def test_a_refused_payment_may_be_in_the_books_only_if_it_was_repeated_and_a_successor_lost_something(
+    is_torn: bool, is_repeated: bool
+) -> None:
+    ledger, told = Ledger(), Told(Trace(lambda: 0.0))
+    ledger.apply(Command(1, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")]), CreateTransfers([PAYMENT])]))
+    told.by_results([PAYMENT], results(CreateTransferResult.EXCEEDS_CREDITS))
+    told.note_repeat([PAYMENT] * is_repeated)
+    told.is_torn = is_torn
+
+    with nullcontext() if is_torn and is_repeated else pytest.raises(ViolationError, match="told last is true"):
+        told.check(ledger, lost=())
 
 
 def test_payers_ask_every_question_about_the_books() -> None:

@@ -46,6 +46,10 @@ def test_a_ping_that_repeats_an_old_figure_is_no_sign_of_flapping() -> None:
     assert explain(Plan(537051007958, nodes=5, requests=300)) == ""
 
 
+def test_a_payer_who_repeats_a_refused_payment_during_a_promotion_may_have_paid() -> None:
+    assert explain(Plan(446085974, nodes=5, requests=300)) == ""
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_nodes_keep_their_promises_under_one_kind_of_fault(kind: str) -> None:
     assert explain(Plan(FIRST_SEED, kinds=(kind,))) == ""
