@@ -43,13 +43,15 @@ class Paged:
                 first_crc = _first_crc_of(bytes(section[:CONTENT_BYTES]))
             for start in range(0, len(section), _PART_PAGES * CONTENT_BYTES):
                 part = section[start : start + _PART_PAGES * CONTENT_BYTES]
-                pages = (native.sealing.paged if native.IS_COMPILED else paged)(part, number, first_crc)
+                pages = _paged(part, number, first_crc)
                 number += len(pages) // PAGE_BYTES
                 yield pages
 
 
-def paged(content: bytes | memoryview, first: int, first_crc: int) -> bytes:
+def _paged(content: memoryview, first: int, first_crc: int) -> bytes:
     """The pages with this content, the last one padded. first: the number of the first of them."""
+    if native.IS_COMPILED:
+        return native.sealing.paged(content, first, first_crc)
     starts = range(0, len(content), CONTENT_BYTES)
     padded = (bytes(content[start : start + CONTENT_BYTES]).ljust(CONTENT_BYTES, b"\0") for start in starts)
     return b"".join([one + _CRC.pack(_crc_of(one, number, first_crc)) for number, one in enumerate(padded, first)])
@@ -68,7 +70,7 @@ def _first_crc_of(start: bytes) -> int:
 def checked(contents: NDArray[np.uint8], first: int, start: bytes) -> bytes:
     """A page for each row. first: the number of the first page, above 0. start: the file's first section."""
     view = memoryview(contents.reshape(-1).data)
-    return (native.sealing.paged if native.IS_COMPILED else paged)(view, first, _first_crc_of(start))
+    return _paged(view, first, _first_crc_of(start))
 
 
 def page_multiple(size: int) -> int:

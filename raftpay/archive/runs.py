@@ -198,7 +198,7 @@ class Run:
                 pages.descriptor, pages.first_crc or 0, shape, self.layout.levels, prints, count_max, may_wait
             )
             if offsets is not None:
-                return [base + offset for offset in offsets] if offsets else offsets
+                return [base + offset for offset in offsets]
             if not may_wait:
                 return None
         places, among = array("q", range(len(prints))), range(base, self.head.end)

@@ -154,6 +154,8 @@ class SealedHistory(Protocol):
     def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[Movement]]:
         """The matching rows. Unless the query is keyed, the ledger never asks for a range of more than some ten
         thousand rows. currencies: of all accounts, by row.
+
+        A keyed query with a limit of 0 finds nothing, but reads ahead for the same query with a limit.
         """
 
     def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:

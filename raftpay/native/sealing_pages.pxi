@@ -40,7 +40,7 @@ cdef bint _is_intact(const char *page, int64 number, uint32_t first_crc) except 
 
 
 def paged(const uint8_t[::1] content not None, int64 first, uint32_t first_crc):
-    """As archive.pages.paged."""
+    """As archive.pages._paged."""
     cdef Py_ssize_t place, size, count = (len(content) + CONTENT_BYTES - 1) // CONTENT_BYTES
     cdef bytes pages = PyBytes_FromStringAndSize(NULL, count * PAGE_BYTES)
     cdef char *page = PyBytes_AS_STRING(pages)
