@@ -132,10 +132,14 @@ class Invariants:
             )
 
     def cutting(self, journal: WatchedJournal, index: int) -> None:
-        """No committed entry leaves a log."""
+        """No committed entry leaves a log, once the node has reached the term in which it was committed.
+
+        Until then no leader has counted its copy, and a deposed leader may still replace that.
+        """
         self.counts.cuts += 1
         for place in range(max(index, journal.first_index), min(journal.last_index, self.commit_max) + 1):
-            if journal.term_at(place) == self.committed[place].term:
+            committed = self.committed[place]
+            if journal.term_at(place) == committed.term and journal.current_term() >= committed.commit_term:
                 raise self.trace.violated(
                     "leader completeness", f"{journal.name} truncates entry {place}, which is committed"
                 )
@@ -240,7 +244,7 @@ class Invariants:
                 "hard state is monotone",
                 f"{name} had saved term {claims.term} with vote {claims.voted_for}, and starts with {found}",
             )
-        journal.name, journal.invariants = name, self
+        journal.name, journal.invariants, journal.current_term = name, self, lambda: hard_state.term
         if is_read:
             for index in range(journal.first_index, journal.last_index + 1):
                 self._check_found(name, journal, index)

@@ -41,6 +41,8 @@ class WatchedJournal(Journal):
     on_act: Callable[[str], None] = staticmethod(lambda act: None)
     # The node's commit index.
     commit_index: Callable[[], int] = staticmethod(lambda: 0)
+    # The term on the node's disk.
+    current_term: Callable[[], int] = staticmethod(lambda: 0)
     # Whether the disk has failed: then its content need not come from the node.
     is_damaged: Callable[[], bool] = staticmethod(lambda: False)
 

@@ -85,6 +85,21 @@ def test_a_leader_may_lack_only_what_was_committed_after_its_term() -> None:
             invariants._elected(leader.life, term)
 
 
+def test_a_node_may_truncate_only_what_was_committed_after_its_term() -> None:
+    simulation = Simulation(Plan(1, kinds=()), links={})
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
+        simulation.begin()
+        simulation._pass_time(2.0, lambda: False)
+        life, invariants = leader_of(simulation.members).life, simulation.invariants
+        index = invariants.commit_max
+
+        with pytest.raises(ViolationError, match="truncates entry"):
+            invariants.cutting(life.journal, index)
+
+        invariants.committed[index].commit_term += 1
+        invariants.cutting(life.journal, index)
+
+
 def test_a_read_without_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     confirm = Reads.confirm
     monkeypatch.setattr(

@@ -50,6 +50,10 @@ def test_a_payer_who_repeats_a_refused_payment_during_a_promotion_may_have_paid(
     assert explain(Plan(446085974, nodes=5, requests=300)) == ""
 
 
+def test_a_deposed_leader_may_replace_a_copy_that_no_commit_has_counted() -> None:
+    assert explain(Plan(920833121022, nodes=5, requests=300)) == ""
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_nodes_keep_their_promises_under_one_kind_of_fault(kind: str) -> None:
     assert explain(Plan(FIRST_SEED, kinds=(kind,))) == ""
