@@ -191,7 +191,9 @@ def _try_end(near: Observed, far: Observed, recent: dict[str, list[Sample]]) -> 
             lossy += peer.round_trip_max_s - 1.5 * peer.round_trip_min_s - 2 * held_s > _SPIKE_S
     if (round_trip_s := typical(trips)) is None:
         return None
-    return Link(round_trip_s, min(usual, default=round_trip_s), min(1.0, lossy / WINDOW_S), is_local=True)
+    usual_s = min(usual, default=round_trip_s)
+    # Next to a starved node too much is subtracted. That link must not become the measure of the others.
+    return Link(max(round_trip_s, usual_s), usual_s, min(1.0, lossy / WINDOW_S), is_local=True)
 
 
 def _is_covered(samples: Iterable[Sample]) -> bool:

@@ -63,11 +63,22 @@ def _verdicts(moment: Moment, window: Window, model: Tree) -> dict[Verdict, Grou
         # Of nodes that are all slow, `slow_cluster` tells more.
         return {Verdict(None, verdict.cause): grounds} if verdict.cause in _LINK_CAUSES else {}
     blamed = {verdict.node for verdict in found}
-    for ends in window.links:
-        if blamed.isdisjoint(ends) and (cause := model.decide(signals := window.of_links([ends]))) in _LINK_CAUSES:
+    rest = {ends: window.of_links([ends]) for ends in window.links if blamed.isdisjoint(ends)}
+    for ends, signals in rest.items():
+        cause = model.decide(signals)
+        if cause is Cause.LOSSY_LINK or (cause is Cause.SLOW_LINK and _stands_out(signals, list(rest.values()))):
             name, peer = _blame(moment, window, ends, cause)
             found.setdefault(Verdict(name, cause), Grounds(signals, peer))
     return found
+
+
+def _stands_out(link: Signals, links: Sequence[Signals]) -> bool:
+    """If all links have become somewhat slower, the first to pass the model's limit is not to blame.
+
+    The measure is the best third, because a slow route between two groups of nodes spares only 4 links of 10.
+    """
+    ratios = sorted(one["round_trip_ratio"] for one in links)
+    return len(ratios) < 2 or link["round_trip_ratio"] > _NEARLY_SLOW * ratios[(len(ratios) - 1) // 3]
 
 
 def _blame(moment: Moment, window: Window, ends: tuple[str, str], cause: Cause) -> tuple[str, str]:

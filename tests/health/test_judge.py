@@ -109,6 +109,30 @@ def test_what_is_harmless_is_no_finding(name):
     assert HARMLESS[name](Story()).found() == []
 
 
+def test_the_links_of_a_starved_node_are_no_measure_for_the_others():
+    story = Story(5).change("n3", stalled=0.8, loop_delay_max_s=0.09)
+    for name in story.names:
+        story.delay(name, first=0, seconds=0.001, round_trip_usual_s=0.001)
+    story.delay("n1", "n2", seconds=0.004)
+
+    assert story.found() == [("n3", "starved_cpu")]
+
+
+def test_no_link_is_blamed_if_all_are_nearly_as_slow():
+    story = Story(5)
+    for name in story.names:
+        story.delay(name, seconds=0.003)
+
+    assert story.delay("n1", "n2", seconds=0.005).found() == []
+    assert story.delay("n1", "n2", seconds=0.02).found() == [("n2", "slow_link")]
+
+
+def test_a_slow_route_between_two_groups_of_nodes_is_found():
+    found = Story(5).delay("n1", "n3 n4 n5").delay("n2", "n3 n4 n5").found()
+
+    assert found == [("n1", "slow_link"), ("n2", "slow_link")]
+
+
 def test_a_finding_has_its_beginning_its_evidence_and_its_effect():
     diagnosis = Story().delay("n1").change("n1", commit_s=0.12).diagnosis()
 
