@@ -29,6 +29,7 @@ from raftpay.ledger.results import (
     OperatorResult,
     Result,
     ResultClass,
+    SettingResult,
 )
 from raftpay.ledger.types import (
     ACTS,
@@ -53,6 +54,7 @@ from raftpay.ledger.types import (
     Operate,
     OperatorAction,
     Request,
+    SetSetting,
     Transaction,
     Transfer,
     TransferFlag,

@@ -11,15 +11,15 @@ from msgspec.structs import replace
 
 from raftpay.ledger.books import Books
 from raftpay.ledger.operate import operate
-from raftpay.ledger.results import AccessResult, OperatorResult
-from raftpay.ledger.types import ACTS, Access, Account, AccountFlag, Act, Operate, Transfer
+from raftpay.ledger.results import AccessResult, OperatorResult, Result, SettingResult
+from raftpay.ledger.types import ACTS, Access, Account, AccountFlag, Act, Operate, SetSetting, Transfer
 
 _OTHER_SIDE: Final = "raftpay people"
 # ISO 4217 for "no currency".
 _CURRENCY: Final = "XXX"
 
 
-def carry_out(books: Books, act: Act, time: int) -> OperatorResult | AccessResult:
+def carry_out(books: Books, act: Act, time: int) -> Result:
     """Makes the change and records the act, or returns why not. time: the act's, nanoseconds."""
     if isinstance(act.change, Access):
         known = books.access.get(act.change.name)
@@ -31,6 +31,11 @@ def carry_out(books: Books, act: Act, time: int) -> OperatorResult | AccessResul
         if known is not None and entry.role:
             return AccessResult.NAME_TAKEN
         books.access[entry.name] = entry
+    elif isinstance(act.change, SetSetting):
+        if books.settings.values.get(act.change.key, b"") == act.change.value:
+            return SettingResult.DONE  # sent again
+        if refusal := books.settings.change(act.change):
+            return refusal
     elif isinstance(act.change, Operate) and (result := operate(books, act.change, time)):
         return result
     _record(books, act, time)

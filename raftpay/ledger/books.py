@@ -18,6 +18,7 @@ from raftpay.ledger.notes import Details, NoteKind, reference_for
 from raftpay.ledger.pendings import EXPIRIES_PER_COMMAND_MAX, Pendings, status_after
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import Movement
+from raftpay.ledger.settings import Settings
 from raftpay.ledger.totals import Totals
 from raftpay.ledger.transfers import EXPIRY, KINDS, NO_LINK, NOTE, PENDING, POST, REVERSAL, VOID, balance_change
 from raftpay.ledger.types import Access, Account, Transfer, TransferFlag
@@ -60,6 +61,7 @@ class Books:
         "histories",
         "pendings",
         "prefix",
+        "settings",
         "switch",
         "totals",
         "transaction_id",
@@ -69,6 +71,7 @@ class Books:
 
     def __init__(self, first_number: int = 0) -> None:
         self.access: dict[str, Access] = {}
+        self.settings = Settings()
         self.accounts = Accounts()
         self.transfers = Movements(first_number)
         self.histories = Histories(self.accounts, self.transfers)

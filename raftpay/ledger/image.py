@@ -37,6 +37,7 @@ from raftpay.ledger.image_format import (
     RemainsPart,
     ReversedPart,
     RunsPart,
+    SettingsPart,
     StatusesPart,
     SwitchPart,
     in_parts,
@@ -47,7 +48,7 @@ from raftpay.ledger.pendings import Pendings, place_of
 from raftpay.ledger.reversed_amounts import pairs_of
 from raftpay.ledger.row import FIRST_VERSION, Movement, columns_of
 from raftpay.ledger.transfers import Block
-from raftpay.ledger.types import CALLERS_VERSION
+from raftpay.ledger.types import CALLERS_VERSION, SETTINGS_VERSION
 from raftpay.ledger.window import Window
 
 # The limits and the four balances.
@@ -96,6 +97,8 @@ class LedgerImage:
         left_out = window.count_needless_blocks()
         self._switch = None if books.switch is None else SwitchPart(*books.switch, transfers.notes, pendings.open_count)
         version = CALLERS_VERSION + 1 if self._switch else ACCESS_VERSION if books.access else ACCESS_VERSION - 1
+        if books.settings.values:
+            version = SETTINGS_VERSION + 1
         self._head = Head(
             version=max(version, transfers.open.version + 1),
             sizes=structs.astuple(window.sizes),
@@ -119,6 +122,7 @@ class LedgerImage:
         self._first_limits = accounts.first_limits.copy()
         self._changed_metadata = accounts.changed_metadata.copy()
         self._access = [*books.access.values()]
+        self._settings = books.settings.values.copy()
         self._reversed_amounts = [] if self._switch else transfers.reversed_amounts.shared_parts()
         self._remains = transfers.remains.parts()
         self._blocks = transfers.blocks[left_out:]
@@ -164,6 +168,7 @@ class LedgerImage:
             yield ReversedPart(pairs)
         for entries in in_parts(self._access):
             yield AccessPart(entries)
+        yield from map(SettingsPart, in_parts(self._settings.items()))
         yield from self._open_remains(row_version)
         for block in self._blocks:
             yield from self._block(block, row_version)

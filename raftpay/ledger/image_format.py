@@ -16,13 +16,14 @@ from msgspec import Struct
 from raftpay.ledger.digest import FoldState
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.row import VERSIONS, Movement
-from raftpay.ledger.types import Access
+from raftpay.ledger.types import SETTINGS_VERSION, Access
 
 # Version 2 has 32-bit links and starts at row 0. Version 4 has an access list; an image without one is written as
 # version 3, so that older releases can read it. In the same way, version n + 1 has the columns of command version n
 # (row.py), and is written only if a row needs them. Version 5 is written from the switch to command version 4 on.
+# Version 6 is written while there are settings.
 ACCESS_VERSION: Final = 4
-IMAGE_VERSION: Final = max(ACCESS_VERSION, VERSIONS[-1] + 1)
+IMAGE_VERSION: Final = max(SETTINGS_VERSION, VERSIONS[-1]) + 1
 IMAGE_VERSION_MIN: Final = 2
 # Rows per message: a few hundred kilobytes.
 PART_ROWS: Final = 4096
@@ -176,6 +177,12 @@ class AccessPart(Struct, frozen=True, array_like=True, tag=10):
     entries: list[Access]
 
 
+class SettingsPart(Struct, frozen=True, array_like=True, tag=16):
+    """Some pairs of Settings.values."""
+
+    pairs: list[tuple[str, bytes]]
+
+
 Part = (
     AccessPart
     | AccountsPart
@@ -192,6 +199,7 @@ Part = (
     | SwitchPart
     | OpenedPart
     | MetadataPart
+    | SettingsPart
 )
 
 _encoder: Final = msgspec.msgpack.Encoder()

@@ -304,3 +304,11 @@ class AccessResult(Result):
 
     DONE = 0, OK, None, "Done: the list is as asked."
     NAME_TAKEN = 1, DEFINITE, None, "Somebody has or had access under this name: choose another one."
+
+
+class SettingResult(Result):
+    """What became of a change of a setting."""
+
+    DONE = 0, OK, None, "Done: the setting has this value."
+    CONFLICT = 1, DEFINITE, None, "The setting does not have the expected value: read it again."
+    NO_ROOM = 2, DEFINITE, None, "The setting has more than 4,096 bytes, or there are 4,096 of its kind already."

@@ -12,10 +12,12 @@ from msgspec import Meta, Struct
 
 # The newest version of commands, and the oldest that this release can still write while other nodes know no newer one.
 # A version fixes what its commands do for ever: changing a rule takes a new version (see create_transfers.py).
-COMMAND_VERSION: Final = 4
+COMMAND_VERSION: Final = 5
 COMMAND_VERSION_MIN: Final = 1
 # The first version with callers, metadata, transactions, notes and the reasons of refusals.
 CALLERS_VERSION: Final = 4
+# The first version with settings.
+SETTINGS_VERSION: Final = 5
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -31,6 +33,9 @@ METADATA_VALUE_LENGTH_MAX: Final = 255
 METADATA_BYTES_MAX: Final = 8192
 LEGS_MAX: Final = 256
 CONDITIONS_MAX: Final = 16
+# Of key and value together.
+SETTING_BYTES_MAX: Final = 4096
+SETTINGS_OF_KIND_MAX: Final = 4096
 # Who makes every call on a cluster without TLS. No token can have this name.
 LOCAL_CALLER: Final = "(local)"
 # The account whose transfers are the record of acts (acts.py).
@@ -228,6 +233,19 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
     accounts: str = ""
 
 
+class SetSetting(Struct, frozen=True, array_like=True, tag=8):
+    """Changes a setting (settings.py). Since version 5.
+
+    value: empty removes it.
+    expected: the value that it must have now, empty if it must not exist; None for any.
+    """
+
+    key: str
+    value: bytes
+    expected: bytes | None = None
+    by: str = ""
+
+
 class Act(Struct, frozen=True, array_like=True, tag=4):
     """Something other than a payment, done by somebody known by name. It is recorded if it succeeds. Since version 3.
 
@@ -237,10 +255,10 @@ class Act(Struct, frozen=True, array_like=True, tag=4):
 
     by: str
     what: str
-    change: Operate | Access | None = None
+    change: Operate | Access | SetSetting | None = None
 
 
-Request = CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | Act
+Request = CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | SetSetting | Act
 
 
 class Command(Struct, frozen=True, array_like=True):

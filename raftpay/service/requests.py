@@ -22,10 +22,12 @@ from raftpay.ledger.types import (
     CURRENCY_LENGTH_MAX,
     ID_LENGTH_MAX,
     REFERENCE_LENGTH_MAX,
+    SETTINGS_VERSION,
     Account,
     Act,
     Condition,
     Operate,
+    SetSetting,
     Transaction,
     Transfer,
     TransferFlag,
@@ -171,6 +173,11 @@ def _feature(flags: int) -> str:
 def check_act(act: Operate | UpdateAccount | Act) -> CheckedRequest:
     """Encode an act for the log."""
     return _checked(_encoder.encode(act), 1, "metadata" if isinstance(act, UpdateAccount) else "")
+
+
+def check_setting(change: SetSetting | Act, feature: str) -> CheckedRequest:
+    """Encode the change of a setting for the log, alone or in an act. feature: as in CheckedRequest."""
+    return msgspec.structs.replace(_checked(_encoder.encode(change), 1, feature), version=SETTINGS_VERSION)
 
 
 def _cut(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:

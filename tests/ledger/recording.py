@@ -12,7 +12,7 @@ from random import Random
 
 import msgspec
 
-from raftpay.ledger import Access, Account, AccountsQuery, Act, Command, Ledger, Operate, TransferQuery
+from raftpay.ledger import Access, Account, AccountsQuery, Act, Command, Ledger, Operate, SetSetting, TransferQuery
 from raftpay.ledger.window import WindowSizes
 from raftpay.replica.machine import COMMAND_VERSION, Machine
 from tests.ledger.random_commands import CommandMaker
@@ -77,6 +77,10 @@ def _by_people(command: Command, dice: Random) -> Command:
     if dice.random() < 0.2:
         access = Access(f"p{dice.randrange(4)}", dice.choice(["", "payer", "admin"]), dice.randbytes(2))
         requests.append(Act("ann", f"access {access.name}", access))
+    if dice.random() < 0.3:
+        values = [b"", b"a", b"b"]
+        setting = SetSetting(f"test/{dice.randrange(3)}", dice.choice(values), dice.choice([None, *values]))
+        requests.append(dice.choice([setting, Act("ann", "set", setting)]))
     return Command(command.time, requests)
 
 

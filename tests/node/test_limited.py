@@ -166,7 +166,7 @@ def test_holds_of_earlier_releases_keep_their_owners_through_an_upgrade(
                             await early
                     await cluster.close_node(cluster.nodes[name])
                     await cluster.start(name)
-                await until(lambda: all(node.raft.command_version == 4 for node in cluster.nodes.values()))
+                await until(lambda: all(node.raft.command_version >= 4 for node in cluster.nodes.values()))
 
                 assert await results(new, settle("marked"), refund("funds")) == [R.CREATED] * 2
                 assert await results(old, settle("old", F.POST_PENDING)) == [R.CREATED]

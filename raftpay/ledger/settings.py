@@ -1,0 +1,62 @@
+"""Settings: small values by key, which the cluster keeps for its own parts, such as the position of a relay.
+
+They are replicated state, so they are in snapshots, digests and backups. A change leaves no row and no event, unless an
+act carries it (acts.py). A key is `KIND/NAME`. The ledger does not read the values: service/ decides who may write
+which kind. Since command version 5.
+"""
+
+from collections import Counter
+from hashlib import blake2b
+from typing import Final
+
+from msgspec import msgpack
+
+from raftpay.ledger.results import SettingResult
+from raftpay.ledger.types import SETTING_BYTES_MAX, SETTINGS_OF_KIND_MAX, SetSetting
+
+_HASH_BYTES: Final = 32
+
+
+class Settings:
+    """values: by key; none is empty. Change them only through the methods."""
+
+    def __init__(self) -> None:
+        self.values: dict[str, bytes] = {}
+        # Each kind has its own limit, so that whoever may write one kind cannot crowd out another.
+        self._counts: Counter[str] = Counter()
+        # The XOR of the hashes of all pairs: a digest is taken each second, and must not read them all.
+        self._hash = 0
+
+    @property
+    def digest(self) -> bytes:
+        """Empty without settings, so that digests of older logs do not change."""
+        return self._hash.to_bytes(_HASH_BYTES) if self.values else b""
+
+    def change(self, asked: SetSetting) -> SettingResult:
+        """Makes the change, or returns why not. A change that is sent again is done."""
+        found = self.values.get(asked.key, b"")
+        if found == asked.value:
+            return SettingResult.DONE
+        if asked.expected is not None and found != asked.expected:
+            return SettingResult.CONFLICT
+        is_full = not found and self._counts[_kind_of(asked.key)] >= SETTINGS_OF_KIND_MAX
+        if is_full or len(asked.key) + len(asked.value) > SETTING_BYTES_MAX:
+            return SettingResult.NO_ROOM
+        self.put(asked.key, asked.value)
+        return SettingResult.DONE
+
+    def put(self, key: str, value: bytes) -> None:
+        """Without checks. An empty value removes the key."""
+        if found := self.values.pop(key, b""):
+            self._count(key, found, -1)
+        if value:
+            self.values[key] = value
+            self._count(key, value, 1)
+
+    def _count(self, key: str, value: bytes, step: int) -> None:
+        self._counts[_kind_of(key)] += step
+        self._hash ^= int.from_bytes(blake2b(msgpack.encode((key, value)), digest_size=_HASH_BYTES).digest())
+
+
+def _kind_of(key: str) -> str:
+    return key.partition("/")[0]
