@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftpay.payments.decimals import to_decimal, to_minor
     from raftpay.payments.money import AmountError
 
-__version__ = "0.3.0"
+__version__ = "0.4.0"
 
 __all__ = [
     "Account", "AccountBalances", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AmountError",

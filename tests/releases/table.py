@@ -28,6 +28,7 @@ class Release:
     """payments: its documented module for paying files. needs_found: its clusters wait for `raftpay found`.
 
     rolls: its nodes and clients talk to present nodes.
+    has_transactions: and metadata, and the stream of changes.
     changed: patterns for the facts of its surface that a later release contradicts.
     """
 
@@ -36,6 +37,7 @@ class Release:
     needs_found: bool = True
     has_backup: bool = True
     rolls: bool = True
+    has_transactions: bool = False
     changed: tuple[str, ...] = ()
 
     def __str__(self) -> str:
@@ -53,7 +55,7 @@ FIRST: Final = Release(
         r"Summary\(\w+\) is argument",
     ),
 )
-RELEASES: Final = (FIRST, Release("ca7468e"))
+RELEASES: Final = (FIRST, Release("ca7468e"), Release("a623c7f"), Release("7b0d09e", has_transactions=True))
 
 
 @dataclass(frozen=True)

@@ -228,7 +228,11 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
     payer, seen = old.start(folder, ["pay_steadily"]), list[Change]()
     try:
         for name in nodes.names:
-            seen += try_new_features(nodes, seen, is_untouched=name == nodes.names[0])
+            if not release.has_transactions:
+                try_new_features(nodes)
+            if release.has_transactions or name != nodes.names[0]:
+                with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
+                    seen += client.changes_page(seen[-1].cursor if seen else "start").items
             before = credited(nodes, "till")
             nodes.stop_node(name)
             nodes.run(PRESENT, name)
@@ -258,8 +262,8 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
 SALE = Transaction("sale", [Transfer("", "bank", "staff", 9)], metadata={"order": "17"})
 
 
-def try_new_features(nodes: Nodes, seen: list[Change], *, is_untouched: bool) -> list[Change]:
-    """While a node has the old release, each is refused by name, whoever leads. Returns some more events."""
+def try_new_features(nodes: Nodes) -> None:
+    """While a node has the old release, each is refused by name, whoever leads."""
     with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
         calls = [
             lambda: client.create_transaction(SALE),
@@ -273,7 +277,6 @@ def try_new_features(nodes: Nodes, seen: list[Change], *, is_untouched: bool) ->
                 call()
             assert refused.value.code == "unsupported"
         assert client.create_transfer(Transfer("early-refused", "bank", "shop", 1)).reason is None
-        return [] if is_untouched else client.changes_page(seen[-1].cursor if seen else "start").items
 
 
 def use_new_features(nodes: Nodes, seen: list[Change]) -> None:
