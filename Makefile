@@ -1,25 +1,31 @@
-# The whole interface. The first run makes .venv from requirements.lock; later ones install nothing and need no network.
+# The whole interface. The first run makes .venv from requirements/; later ones install nothing and need no network.
 PYTHON ?= python3
 BIN := .venv/bin
 SOAK_SECONDS ?= 600
 FAULT_MINUTES ?= 10
 INPUTS ?= 10000000
 SANITIZE_SECONDS ?= 60
-COMPILE = $(BIN)/uv pip compile --quiet --no-emit-index-url --no-emit-find-links --extra server --extra dev pyproject.toml
+COMPILE = $(BIN)/uv pip compile --quiet --no-emit-index-url --no-emit-find-links --extra server --extra build pyproject.toml
+LOCK = $(COMPILE) --universal --python-version 3.11 --generate-hashes --custom-compile-command 'make lock'
+INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # Three workers for two cores (tests/conftest.py). Each takes neighbouring tests, which share clusters; one that is done takes from the others.
 SPREAD = --numprocesses auto --dist worksteal
 
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill dashboard-picture test check bench bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
+.PHONY: demo drill dashboard-picture test test-long test-all check bench bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
-.venv/installed: pyproject.toml requirements.lock
+.venv/installed: pyproject.toml requirements/run.lock
 	$(PYTHON) -m venv .venv
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --require-hashes -r requirements.lock
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e .
+	$(INSTALL) --require-hashes -r requirements/run.lock
+	$(INSTALL) --no-deps --no-build-isolation -e .
+	touch $@
+
+.venv/test .venv/dev: .venv/%: .venv/installed requirements/%.lock
+	$(INSTALL) --require-hashes -r requirements/$*.lock
 	touch $@
 
 # Without a C compiler this is a warning: the ledger then runs as Python.
@@ -38,14 +44,22 @@ drill: .venv
 dashboard-picture: .venv .venv/programs
 	$(BIN)/python -m tests.gateway.browser docs/dashboard.png
 
-test: .venv .venv/programs
-	$(BIN)/python -m pytest $(SPREAD)
+test: .venv .venv/test
+	$(BIN)/python -m pytest $(SPREAD) -m 'not long' $(ARGS)
+	@echo '`make test-all` adds the long tests: drills, upgrades from earlier releases, kills at each step on disk, more seeds,'
+	@echo 'and those with a browser, Prometheus, NATS, nginx and an S3 server, which it fetches from conda-forge, Debian and npm.'
 
-.venv/programs: .venv/installed tests/programs.py examples/typescript/package-lock.json
+test-long: .venv .venv/programs
+	$(BIN)/python -m pytest $(SPREAD) -m long --durations=30 $(ARGS)
+
+test-all: .venv .venv/programs
+	$(BIN)/python -m pytest $(SPREAD) $(ARGS)
+
+.venv/programs: .venv/dev tests/programs.py examples/typescript/package-lock.json
 	$(BIN)/python -m tests.programs $@
 	touch $@
 
-check: .venv
+check: .venv .venv/dev
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
@@ -60,6 +74,7 @@ bench-history: .venv
 
 # The doctor's data, model and table again, as root. Runs in bench-out/doctor are kept: delete them to record new ones.
 doctor: .venv
+	$(INSTALL) 'scikit-learn>=1.6,<2'
 	$(BIN)/python -m bench.doctor $(ARGS)
 
 # An hour of calm and harmless events, as root: no finding, no handover.
@@ -67,22 +82,22 @@ doctor-calm: .venv
 	$(BIN)/python -m bench.doctor --calm 60
 
 # Fresh seeds on all cores: of the simulator, then of the ledger against its naive twin.
-soak: .venv
+soak: .venv .venv/test
 	$(BIN)/raftpay sim --for $(SOAK_SECONDS)
 	RAFTPAY_LEDGER_EXAMPLES=$(SOAK_SECONDS) $(BIN)/python -m pytest $(SPREAD) tests/ledger/test_ledger_against_twin.py
 
 # What strangers may send, guided by the branches that it reaches. The first run fetches atheris; ten million inputs take ten minutes of CPU.
-fuzz: .venv
-	test -d .venv/fuzz || $(BIN)/python -m pip install --quiet --disable-pip-version-check --target .venv/fuzz 'atheris>=3,<4'
+fuzz: .venv .venv/test
+	test -d .venv/fuzz || $(INSTALL) --target .venv/fuzz 'atheris>=3,<4'
 	PYTHONPATH=.venv/fuzz $(BIN)/python -m tests.fuzz --inputs $(INPUTS)
 
 # The gateway against its OpenAPI document as each role, then its payers while leaders and gateways are killed.
-fuzz-http: .venv
+fuzz-http: .venv .venv/dev
 	RAFTPAY_HTTP_EXAMPLES=50 $(BIN)/python -m pytest $(SPREAD) tests/gateway/test_openapi.py
 	$(BIN)/python -m tests.gateway.kills
 
 # The compiled ledger with every memory access checked, and with few fingerprints, so that many ids share one.
-sanitize: .venv
+sanitize: .venv .venv/test
 	rm -rf .venv-sanitize && mkdir .venv-sanitize
 	cp -r raftpay tests pyproject.toml hatch_build.py .venv-sanitize && rm -f .venv-sanitize/raftpay/native/*.so
 	cd .venv-sanitize && CFLAGS="-g -O1 -UNDEBUG -fsanitize=address,undefined -fno-sanitize-recover=all -DRAFTPAY_HASH_MASK=0xFFFFF" ../$(BIN)/python hatch_build.py
@@ -91,17 +106,17 @@ sanitize: .venv
 		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q tests/ledger
 
 # Fresh stories of a payer who follows what `raftpay pay` tells him.
-judge: .venv
+judge: .venv .venv/test
 	$(BIN)/python -m tests.payments.pay_judge --for $(SOAK_SECONDS)
 	$(BIN)/python -m tests.payments.iso20022.message_story --for $(SOAK_SECONDS)
 
 # A real Spark computes the trial balance from an export. It needs Java 17; the first run fetches pyspark (500 MB).
-spark: .venv
-	test -d .venv/spark || $(BIN)/python -m pip install --quiet --disable-pip-version-check --target .venv/spark 'pyspark>=4,<5'
+spark: .venv .venv/dev
+	test -d .venv/spark || $(INSTALL) --target .venv/spark 'pyspark>=4,<5'
 	PYTHONPATH=.venv/spark $(BIN)/python -m tests.export.spark
 
 # Real processes under faults for so long, and after that some minutes of kills at each step of what changes the disk, and of upkeep. As root all kinds of faults.
-faults: .venv
+faults: .venv .venv/dev
 	$(BIN)/raftpay drill faults --minutes $(FAULT_MINUTES)
 	$(BIN)/python -m tests.failpoints
 	$(BIN)/python -m tests.failpoints.recoveries
@@ -119,25 +134,27 @@ check-deploy: .venv
 	! systemd-analyze verify .venv-deploy/*.service 2>&1 | grep .
 
 # Stock PySyncObj, a defect at a time: run it when another version is to be pinned.
-museum: .venv
+museum: .venv .venv/test
 	$(BIN)/python -m pytest tests/museum/exhibits.py
 
 # The generated pages of docs/reference. A test fails if they are out of date.
-reference: .venv
+reference: .venv .venv/test
 	$(BIN)/python -m tests.reference
 
-format: .venv
+format: .venv .venv/dev
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
 # The newest versions that pyproject.toml allows, with their hashes.
-lock: .venv
-	$(COMPILE) --upgrade --universal --python-version 3.11 --generate-hashes --custom-compile-command 'make lock' -o requirements.lock
+lock: .venv .venv/dev
+	$(LOCK) --extra dev --upgrade -o requirements/dev.lock
+	$(LOCK) --extra test --constraint requirements/dev.lock --no-annotate -o requirements/test.lock
+	$(LOCK) --constraint requirements/dev.lock --no-annotate -o requirements/run.lock
 
 # The whole suite with the lowest and with the newest versions that pyproject.toml allows, in an environment of its own each.
 test-versions: .venv .venv/programs
 	for versions in lowest-direct highest; do \
-		$(COMPILE) --resolution $$versions -o .venv/$$versions.txt && \
+		$(COMPILE) --extra dev --resolution $$versions -o .venv/$$versions.txt && \
 		$(PYTHON) -m venv --clear .venv-$$versions && \
 		.venv-$$versions/bin/python -m pip install --quiet --disable-pip-version-check -r .venv/$$versions.txt && \
 		.venv-$$versions/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation -e . && \

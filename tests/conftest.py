@@ -4,6 +4,7 @@ import os
 import signal
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -28,6 +29,12 @@ settings.load_profile("any machine")
 def pytest_xdist_auto_num_workers() -> int:
     """Many tests wait for elections and fsyncs: three workers keep two cores busy."""
     return (os.cpu_count() or 2) * 3 // 2
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """`make test` does not import a module whose tests are all long: it may need packages that are not installed."""
+    is_candidate = config.option.markexpr == "not long" and collection_path.match("test_*.py")
+    return (is_candidate and "\npytestmark = pytest.mark.long\n" in collection_path.read_text()) or None
 
 
 @pytest.fixture(autouse=True)

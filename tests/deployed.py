@@ -1,7 +1,7 @@
 """`python -m tests.deployed FOLDER`: docs/guides/deploy.md with a cluster on three hosts. It gets new CAs, loses a host
 for a while, and finds one that has moved.
 
-Where the machine permits it gives itself hosts (hosts.py). Else each node has a loopback address, which nobody can cut.
+With `inside`, under hosts.command_inside, it makes hosts. Else each node has a loopback address, which nobody can cut.
 """
 
 import shutil
@@ -20,7 +20,7 @@ from raftpay.local.ports import free_ports
 from raftpay.ops.found import found
 from raftpay.ops.members import ClusterView, view_cluster
 from raftpay.ops.new_cluster import CLIENT_PORT, PEER_PORT, make_cluster
-from tests.hosts import Hosts, are_permitted, command_inside
+from tests.hosts import Hosts
 
 DEADLINE_S = 30.0
 HOSTS = {"n1": "host1", "n2": "host2", "n3": "host3"}
@@ -129,8 +129,6 @@ def deployed(folder: Path, hosts: Hosts | None) -> Iterator[Nodes]:
 
 def main() -> None:
     folder, is_inside = Path(sys.argv[1]), "inside" in sys.argv
-    if not is_inside and are_permitted():
-        sys.exit(subprocess.run(command_inside("tests.deployed", str(folder), "inside"), check=False).returncode)
     with Hosts(list(HOSTS.values()), folder) if is_inside else nullcontext() as hosts, deployed(folder, hosts) as nodes:
         run(folder, nodes, hosts)
 

@@ -38,7 +38,7 @@ async def fetch(folder: Path) -> None:
 def unpack_from_debian(programs: list[str], folder: Path) -> None:
     """With package lists of its own, because the system's may be missing, and only root can update them."""
     if not shutil.which("apt-get"):
-        sys.exit(f"The tests need {', '.join(programs)}. Install them on the PATH, then run `make test` again.")
+        sys.exit(f"The tests need {', '.join(programs)}. Install them on the PATH, then run `make test-all` again.")
     with tempfile.TemporaryDirectory() as name:
         scratch = Path(name)
         (scratch / "partial").mkdir()

@@ -11,17 +11,22 @@ import click
 import pytest
 
 from raftpay_cli.root import root
+from tests.hosts import are_permitted, command_inside
 
 ROOT = Path(__file__).resolve().parent.parent
 
 
+@pytest.mark.long
 def test_a_cluster_on_three_hosts_pays_while_its_cas_are_replaced_one_is_cut_off_and_one_moves(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "tests.deployed", str(tmp_path)]
+    has_hosts, program = are_permitted(), ["tests.deployed", str(tmp_path)]
+    command = command_inside(*program, "inside") if has_hosts else [sys.executable, "-m", *program]
 
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
 
     logs = "\n".join(path.read_text() for path in sorted(tmp_path.glob("*.log")))
     assert ended.returncode == 0, f"{ended.stderr}\n{logs}"
+    if not has_hosts:
+        pytest.skip("the CAs were replaced, but cutting off and moving a host needs root and iproute2")
 
 
 @pytest.mark.parametrize("path", ["deploy/raftpay@.service", "deploy/kubernetes.yaml"])

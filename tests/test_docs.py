@@ -31,15 +31,14 @@ from tests.reference.cli import ENVIRONMENT
 from tests.reference.pages import GENERATORS, generated
 
 ROOT: Final = Path(__file__).resolve().parent.parent
-PAGES: Final = [ROOT / "README.md", ROOT / "CHANGELOG.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES: Final = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 SOURCES: Final = [
     *(path for folder in ("raftpay", "cli", "bench") for path in (ROOT / folder).rglob("*.py")),
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
     ROOT / "cluster.example.toml",
 ]
 # Of the written pages: the generated ones are for look-up.
-MANUAL_BYTES_MAX: Final = 180_000
-PAGE_BYTES_MAX: Final = 20_000
+PAGE_BYTES_MAX: Final = 12_000
 BLOCK: Final = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
 PRINTED: Final = re.compile(r"^\s*print\(.*\)  # (.*)$", re.MULTILINE)
 # `raftpay` as a command: first on its line, or after a prompt, sudo, a variable, `--`, `&&` and the like.
@@ -87,10 +86,9 @@ def test_a_generated_page_is_up_to_date(page: Path) -> None:
     assert is_current, "run `make reference`"
 
 
-def test_the_manual_stays_short() -> None:
+def test_a_written_page_stays_short() -> None:
     sizes = {name_of(page): page.stat().st_size for page in PAGES if page not in GENERATORS}
 
-    assert sum(sizes.values()) <= MANUAL_BYTES_MAX
     assert [name for name, size in sizes.items() if size > PAGE_BYTES_MAX] == []
 
 

@@ -6,6 +6,10 @@ import sys
 from pathlib import Path
 from zipfile import ZipFile
 
+import pytest
+
+from raftpay import native
+
 ROOT = Path(__file__).resolve().parent.parent
 
 
@@ -22,6 +26,7 @@ def built(tmp_path: Path, *ignored: str) -> tuple[Path, str]:
     return wheel, ended.stderr
 
 
+@pytest.mark.skipif(not native.IS_COMPILED, reason="needs a C compiler")
 def test_a_wheel_with_the_compiled_ledger_is_for_other_machines_too(tmp_path: Path) -> None:
     wheel, _ = built(tmp_path)
 

@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 import numpy as np
-from sklearn.tree import DecisionTreeClassifier
 
 from bench.doctor.runs import Run
 from raftpay.health.findings import Cause
@@ -46,10 +45,13 @@ def rows_of(run: Run) -> Iterator[Row]:
 
 
 def candidates(rows: Sequence[Row]) -> dict[str, Tree]:
+    return {**limit_models(rows), "decision tree": _tree(rows)}
+
+
+def limit_models(rows: Sequence[Row]) -> dict[str, Tree]:
     return {
         "tuned thresholds": _limits(rows, list(_THRESHOLDS.items())),
         "scores against peers": _limits(rows, list(_SCORES.items())),
-        "decision tree": _tree(rows),
     }
 
 
@@ -69,6 +71,8 @@ def _limits(rows: Sequence[Row], questions: Sequence[tuple[str, Cause]]) -> Tree
 
 
 def _tree(rows: Sequence[Row]) -> Tree:
+    from sklearn.tree import DecisionTreeClassifier  # noqa: PLC0415 - only `make doctor` installs it
+
     learner = DecisionTreeClassifier(
         criterion="entropy",
         max_depth=DEPTH_MAX,

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import duckdb
 import msgspec
-import pyarrow.dataset
 
 from raftpay.archive.archive import Archive
 from raftpay.ledger import Account, AccountsQuery, Ledger, Transfer, TransferFlag
@@ -134,6 +133,8 @@ def by_duckdb(folder):
 
 
 def table(folder, name="transfers"):
+    import pyarrow.dataset  # noqa: PLC0415 - only long tests have it
+
     return pyarrow.dataset.dataset(folder / name, partitioning="hive").to_table(use_threads=False)
 
 

@@ -19,8 +19,9 @@ from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import RealBooks
 
 FOLDER = Path(__file__).parent / "recorded"
+SEEDS_WITH_SETTINGS = (40, 41)
 # The last ones have results that are rare.
-SEEDS = (*range(40), 61, 152)
+SEEDS = (*range(40), *SEEDS_WITH_SETTINGS, 61, 152)
 SEEDS_WITH_ACTS = 10
 COMMANDS = 50
 SIZES = (3, 7)
@@ -60,8 +61,8 @@ def _made(ledger: Ledger, seed: int) -> Iterator[bytes]:
     dice, maker, books = Random(seed), CommandMaker(has_long_batches=True), RealBooks(ledger, page_limit=100)
     command = maker.first_command()
     for _ in range(COMMANDS):
-        if seed < SEEDS_WITH_ACTS:
-            command = _by_people(command, Random(command.time))
+        if seed < SEEDS_WITH_ACTS or seed in SEEDS_WITH_SETTINGS:
+            command = _by_people(command, Random(command.time), has_settings=seed in SEEDS_WITH_SETTINGS)
         yield bytes((COMMAND_VERSION,)) + msgspec.msgpack.encode(command)
         maker.time, maker.next_expiry = ledger.time, ledger.next_expiry
         maker.created = books.query_transfers(TransferQuery())
@@ -71,13 +72,13 @@ def _made(ledger: Ledger, seed: int) -> Iterator[bytes]:
         command = maker.command(dice)
 
 
-def _by_people(command: Command, dice: Random) -> Command:
+def _by_people(command: Command, dice: Random, *, has_settings: bool) -> Command:
     """The same command, as people known by name would cause it, who also change who has access."""
     requests = [Act("bob", "operate", asked) if isinstance(asked, Operate) else asked for asked in command.requests]
     if dice.random() < 0.2:
         access = Access(f"p{dice.randrange(4)}", dice.choice(["", "payer", "admin"]), dice.randbytes(2))
         requests.append(Act("ann", f"access {access.name}", access))
-    if dice.random() < 0.3:
+    if has_settings and dice.random() < 0.3:
         values = [b"", b"a", b"b"]
         setting = SetSetting(f"test/{dice.randrange(3)}", dice.choice(values), dice.choice([None, *values]))
         requests.append(dice.choice([setting, Act("ann", "set", setting)]))

@@ -219,7 +219,7 @@ def test_an_image_of_another_version_is_named() -> None:
     head = bytearray(chunks[0])
     head[5] = 1
 
-    with pytest.raises(ImageVersionError, match="version 1, this release knows 2 to 5"):
+    with pytest.raises(ImageVersionError, match="version 1, this release knows 2 to 6"):
         Ledger().load([bytes(head), *chunks[1:]])()
 
 
