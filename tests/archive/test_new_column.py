@@ -12,12 +12,12 @@ import raftpay
 from raftpay.errors import FormatVersionError
 from raftpay.ledger import Ledger
 from raftpay.ledger.image_format import ImageVersionError
-from raftpay.ledger.row import VERSIONS
+from raftpay.ledger.types import COMMAND_VERSION
 from tests.archive import next_release
 
 NEW_FIELDS = f"""
-trial_note: Annotated[str, Column("trial_notes", TEXT, since={VERSIONS[-1] + 1})] = ""
-trial_number: Annotated[int, Column("trial_numbers", INT64, since={VERSIONS[-1] + 1})] = 0
+trial_note: Annotated[str, Column("trial_notes", TEXT, since={COMMAND_VERSION + 1})] = ""
+trial_number: Annotated[int, Column("trial_numbers", INT64, since={COMMAND_VERSION + 1})] = 0
 """
 
 
@@ -45,7 +45,7 @@ def test_a_new_column_is_stored_everywhere_and_changes_nothing_until_it_is_used(
 
     assert ran.returncode == 0, ran.stderr
     # This release must not take such files for its own and drop the column.
-    with pytest.raises(FormatVersionError, match=f"format version {VERSIONS[-1] + 1} found"):
+    with pytest.raises(FormatVersionError, match=f"format version {COMMAND_VERSION + 1} found"):
         next_release.Node(tmp_path / "upgraded")
     with pytest.raises(ImageVersionError):
         Ledger().load([(tmp_path / "upgraded" / "image").read_bytes()])

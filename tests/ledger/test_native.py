@@ -34,6 +34,8 @@ from tests.ledger.both_ways import COMPILED_SHARE_MIN, compare
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.table_contents import contents
 
+pytestmark = pytest.mark.skipif(not native.IS_COMPILED, reason="needs the compiled ledger, and so a C compiler")
+
 # Quick ones, whose rows leave memory, and pass 2^31 and 2^32.
 SEEDS = [2, 24, 25, 30]
 COMMON = (

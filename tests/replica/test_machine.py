@@ -76,7 +76,7 @@ def test_apply_on_two_nodes_gives_equal_ledgers() -> None:
 
 @pytest.mark.parametrize(
     ("payload", "found"),
-    [(b"", "no version (it is empty)"), (b"\x05\x92\x01\x90", "version 5"), (b"\x00", "version 0")],
+    [(b"", "no version (it is empty)"), (b"\x06\x92\x01\x90", "version 6"), (b"\x00", "version 0")],
 )
 def test_a_command_of_an_unknown_version_names_the_entry_and_the_version(payload: bytes, found: str) -> None:
     machine = Machine(Ledger())
@@ -85,7 +85,7 @@ def test_a_command_of_an_unknown_version_names_the_entry_and_the_version(payload
         machine.apply(8812, payload)
 
     assert str(caught.value) == (
-        f"log entry 8812: the command has {found}, this release knows versions 1 to 4; "
+        f"log entry 8812: the command has {found}, this release knows versions 1 to 5; "
         "the node stops rather than skip it. Run the release that wrote it on this node"
     )
 
@@ -116,13 +116,13 @@ def test_a_snapshot_that_is_damaged_or_of_another_release_is_refused_and_changes
     machine = Machine(ledger)
     machine.apply(2, build_command(5, [check_create_accounts(packed([Account("a", "EUR")]))]))
     digest, whole = ledger.state_digest(), b"".join(machine.image().chunks())
-    newer = whole[:5] + b"\x06" + whole[6:]
+    newer = whole[:5] + b"\x07" + whole[6:]
 
     with pytest.raises(CorruptionError, match="is truncated"):
         machine.load([whole[:-1]])()
     with pytest.raises(CorruptionError, match="snapshot"):
         machine.load([whole[:4] + b"\xc1" * (len(whole) - 4)])()
-    with pytest.raises(FormatVersionError, match="version 6, this release knows 2 to 5"):
+    with pytest.raises(FormatVersionError, match="version 7, this release knows 2 to 6"):
         machine.load([newer])()
 
     assert ledger.state_digest() == digest
