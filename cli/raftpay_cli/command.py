@@ -20,6 +20,12 @@ pass_settings = click.make_pass_decorator(Settings, ensure=True)
 class Duration(click.FloatRange):
     """A length of time in the unit that its option names. Click's own range lets "nan" through."""
 
+    def _describe_range(self) -> str:
+        """For help and errors, in place of `0<x<=86400.0`."""
+        lower = "" if self.min is None else f"{'above' if self.min_open else 'from'} {self.min:g}"
+        upper = "" if self.max is None else f"{'below' if self.max_open else 'up to'} {self.max:g}"
+        return ", ".join(filter(None, (lower, upper)))
+
     # Any: click's own signature.
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number = float(super().convert(value, param, ctx))
