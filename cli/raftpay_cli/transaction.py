@@ -2,14 +2,14 @@
 
 from collections import Counter
 from collections.abc import Iterator
-from itertools import groupby
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import click
 import msgspec
 from rich.table import Table
 
+from raftpay.app.sending import batches
 from raftpay.client import Client, Outcomes, TransactionOutcome, new_id
 from raftpay.errors import ClientError, ConfigError, Rejected
 from raftpay.ledger import Account, Condition, Transaction, TransactionRecord, Transfer
@@ -23,9 +23,6 @@ from raftpay_cli.metadata import metadata_option, words_of
 from raftpay_cli.output import emit, facts, moment, say, table
 from raftpay_cli.sending import doubted, id_option, sending
 from raftpay_cli.settings import Settings
-
-# Lines of a file in one call, which has its own deadline.
-_BATCH: Final = 500
 
 _Bounds = tuple[tuple[str, str], ...]
 
@@ -140,14 +137,12 @@ def load(settings: Settings, file: Path | None, line: str | None) -> int:
         raise click.UsageError("expected FILE or --line")
     events, counts, refused = _events(file, line), Counter[str](), list[dict[str, Any]]()  # Any: what json carries
     with open_client(settings, follows_switch=True) as client:
-        for first in range(0, len(events), _BATCH):
-            for _, group in groupby(events[first : first + _BATCH], type):
-                batch = list(group)
-                for event, outcome in zip(batch, _create(client, batch), strict=True):
-                    counts[outcome.result.wire_name if outcome else "refused"] += 1
-                    if not outcome:
-                        refused.append(outcome_value(event.id, outcome))
-                        tell_outcome(event.id, outcome)
+        for batch in batches(events):
+            for event, outcome in zip(batch, _create(client, batch), strict=True):
+                counts[outcome.result.wire_name if outcome else "refused"] += 1
+                if not outcome:
+                    refused.append(outcome_value(event.id, outcome))
+                    tell_outcome(event.id, outcome)
     code = ExitCode.REFUSED if refused else ExitCode.OK
     told = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
     settings.settle(told, code)

@@ -80,6 +80,18 @@ def test_a_file_with_a_wrong_line_sends_nothing(line, complaint):
     assert (done.exit_code, complaint in done.stderr) == (ExitCode.USAGE, True), done.stderr
 
 
+def test_a_chain_fails_as_a_whole_wherever_it_is_in_a_file():
+    poor, market, seller = open_account("EUR", "--no-overdraft"), open_account(), open_account()
+    legs = [(poor, market, ["linked"]), (market, seller, ["linked"]), (market, seller, [])] * 170
+    lines = [
+        {"id": f"chain-{n}", "debit_account": debit, "credit_account": credit, "amount_minor": 5, "flags": flags}
+        for n, (debit, credit, flags) in enumerate(legs)
+    ]
+    Path("in.jsonl").write_text("\n".join(json.dumps({"transfer": line}) for line in lines))
+
+    assert "0 created, 0 existed already, 510 refused" in raftpay("transaction", "load", "in.jsonl").stdout
+
+
 def test_tail_resumes_at_its_cursor_file():
     ann, shop = open_account(), open_account()
     assert events("--after", "end", "--cursor-file", "at") == []
