@@ -20,6 +20,7 @@ _LISTS: Final[dict[str, type[Struct]]] = {"legs": Transfer, "conditions": Condit
 _NAMES: Final = {name: f"{name}_minor" for name in ("amount", "overdraft_limit", "balance_min", "balance_max")}
 # A post, void or reversal may leave these out, and any leg its id.
 _OPTIONAL: Final = {"id": "", "debit_account": "", "credit_account": "", "amount": None}
+_MIRROR: Final = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 
 
 def line_of(event: Event) -> str:
@@ -69,7 +70,15 @@ def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: what JSON c
             raise ValueError(f"{key}: {error}") from error
     if missing := [key for key, field in known.items() if field.required and field.name not in fields]:
         raise ValueError(f"{kind.__name__.lower()} lacks {missing[0]}")
-    return kind(**fields)
+    event = kind(**fields)
+    if (
+        isinstance(event, Account)
+        and "overdraft_limit" in fields
+        and (event.overdraft_limit or not event.flags & _MIRROR)
+    ):
+        # A limit, also one of 0, means nothing without its flag.
+        return msgspec.structs.replace(event, flags=event.flags | AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS.value)
+    return event
 
 
 def _value(kind: type[Struct], key: str, value: object, expected: Any) -> object:  # Any: a type expression

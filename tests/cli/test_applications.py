@@ -92,6 +92,14 @@ def test_a_chain_fails_as_a_whole_wherever_it_is_in_a_file():
     assert "0 created, 0 existed already, 510 refused" in raftpay("transaction", "load", "in.jsonl").stdout
 
 
+def test_a_limit_of_zero_in_a_json_line_is_a_limit():
+    answer(
+        "transaction", "load", "--line", '{"account": {"id": "zero", "currency": "EUR", "overdraft_limit_minor": 0}}'
+    )
+
+    assert "exceeds_credits" in raftpay("transfer", "zero", open_account(), "0.01").stderr
+
+
 def test_tail_resumes_at_its_cursor_file():
     ann, shop = open_account(), open_account()
     assert events("--after", "end", "--cursor-file", "at") == []
