@@ -21,8 +21,8 @@ if TYPE_CHECKING:
         OperatorResult, Page, ResultClass, Transaction, TransactionRecord, Transfer, TransferFlag, TransferQuery,
         TransferRecord,
     )
-    from raftpay.payments.decimals import to_decimal, to_minor
-    from raftpay.payments.money import AmountError
+    from raftpay.money.decimals import to_decimal, to_minor
+    from raftpay.money import AmountError
 
 __version__ = "0.4.0"
 
@@ -44,8 +44,8 @@ _ROOMS: Final = {
     "raftpay.errors": {
         "BooksRestored", "ClientError", "CursorLost", "NotCommitted", "OutcomeUnknown", "RaftpayError", "Rejected",
     },
-    "raftpay.payments.decimals": {"to_decimal", "to_minor"},
-    "raftpay.payments.money": {"AmountError"},
+    "raftpay.money.decimals": {"to_decimal", "to_minor"},
+    "raftpay.money": {"AmountError"},
 }
 # fmt: on
 

@@ -6,6 +6,7 @@ eight in the morning; it reads 12.5 as half a second after noon; and it drops na
 
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from functools import lru_cache
 from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -36,6 +37,16 @@ class Time(NamedTuple):
 
     start: int
     end: int
+
+
+def timestamp_of(time_ns: int) -> str:
+    """RFC 3339 in UTC, with nanoseconds."""
+    return f"{_second(time_ns // 10**9)}.{time_ns % 10**9:09d}Z"
+
+
+@lru_cache(maxsize=64)
+def _second(time_s: int) -> str:
+    return f"{_EPOCH + timedelta(seconds=time_s):%Y-%m-%dT%H:%M:%S}"
 
 
 def parse_time(text: str) -> Time:

@@ -8,11 +8,11 @@ from msgspec import structs
 from rich.table import Table
 from rich.text import Text
 
+from raftpay import money
 from raftpay.client import Outcome
 from raftpay.ledger import OperatorResult
 from raftpay.ledger.records import AccountRecord, AccountsQuery
 from raftpay.ledger.types import Account, AccountFlag, OperatorAction
-from raftpay.payments import money
 from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency, typed_currency
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode

@@ -8,8 +8,9 @@ readings are the same, and whole numbers are right. Regional forms such as 1.234
 import re
 from typing import Final
 
+from raftpay import money
 from raftpay.ledger.types import AMOUNT_MAX
-from raftpay.payments import money, written
+from raftpay.money import written
 
 MINOR_HELP: Final = "The amount is in minor units (cents): 1234 is 12.34 EUR."
 

@@ -10,9 +10,9 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
+from raftpay import money
 from raftpay.errors import CorruptionError, FormatVersionError
 from raftpay.ops.check import ANSWER_TIMEOUT_S, Check, NodeBooks, check_books
-from raftpay.payments import money
 from raftpay_cli.check_history import history_tables, history_value
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode

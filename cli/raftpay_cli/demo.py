@@ -15,12 +15,12 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 from rich.text import Text
 
+from raftpay import money
 from raftpay.drills.demo.drill import PAYMENTS_MAX, PAYMENTS_MIN, Audience, DemoOptions, run_demo
 from raftpay.drills.demo.folder import CLUSTER_NAME, PICTURE_NAME, RESULT_NAME
 from raftpay.drills.demo.result import Result
 from raftpay.drills.picture.plot import Ink, columns_of, draw
 from raftpay.drills.picture.timeline import merged
-from raftpay.payments import money
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import console, emit, say, table

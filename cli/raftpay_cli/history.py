@@ -8,11 +8,11 @@ import click
 import msgspec
 from rich.table import Table
 
+from raftpay import money
 from raftpay.client import Client
 from raftpay.ledger import QUERY_LIMIT_MAX
 from raftpay.ledger.records import AccountQuery, AccountRecord, BalanceRecord, Page, TransferRecord
 from raftpay.ledger.types import TransferFlag
-from raftpay.payments import money
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import balance, collect, flag_names, not_found, open_client, record_value

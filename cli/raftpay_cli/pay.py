@@ -12,8 +12,9 @@ import click
 import msgspec
 from click.core import ParameterSource
 
+from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.payments import Layout, Noun, PayOptions, PayRun, Summary, check_file, money, read_profile
+from raftpay.payments import Layout, Noun, PayOptions, PayRun, Summary, check_file, read_profile
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
 from raftpay_cli.command import Command, Duration, pass_settings

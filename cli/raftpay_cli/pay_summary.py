@@ -10,8 +10,9 @@ from typing import Any, Final
 from rich.table import Table
 from rich.text import Text
 
+from raftpay import money
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
-from raftpay.payments import Noun, PayOptions, Summary, moment, money
+from raftpay.payments import Noun, PayOptions, Summary, moment
 from raftpay_cli.output import facts, table
 
 SHOWN_REJECTIONS_MAX: Final = 10

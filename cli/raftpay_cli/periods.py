@@ -5,8 +5,8 @@ from typing import Final
 
 import click
 
+from raftpay.app.statement import Period
 from raftpay.ledger.types import TIME_MAX
-from raftpay.ops.statement import Period
 from raftpay.times import Time, parse_time
 
 _FROM_HELP: Final = "The first day or instant, inclusive: 2026-01-01, 2026-01-01T09:00+01:00. UTC if no zone is given."

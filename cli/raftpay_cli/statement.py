@@ -12,11 +12,12 @@ from typing import Any, Final
 import click
 import msgspec
 
+from raftpay import money
+from raftpay.app.statement import Line, Period, Statement, posted
 from raftpay.ledger.records import BalanceRecord
 from raftpay.ledger.types import TIME_MAX, TransferFlag
-from raftpay.ops.statement import Line, Period, Statement, camt_entries, camt_head, posted
-from raftpay.payments import money
 from raftpay.payments.iso20022 import camt
+from raftpay.payments.iso20022.camt import camt_entries, camt_head
 from raftpay.payments.iso20022.values import END_TO_END_ID, time_text
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode

@@ -9,12 +9,12 @@ import click
 import msgspec
 from rich.table import Table
 
+from raftpay.app.json_lines import Event, event_in
 from raftpay.app.sending import batches
 from raftpay.client import Client, Outcomes, TransactionOutcome, new_id
 from raftpay.errors import ClientError, ConfigError, Rejected
 from raftpay.ledger import Account, Condition, Transaction, TransactionRecord, Transfer
 from raftpay.ledger.types import TransferFlag
-from raftpay.payments.json_lines import Event, event_in
 from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode

@@ -7,11 +7,11 @@ from typing import Final
 import click
 from rich.text import Text
 
+from raftpay import money
 from raftpay.client import Client, new_id
 from raftpay.errors import ClientError, Rejected
 from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.types import Transfer, TransferFlag
-from raftpay.payments import money
 from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency, typed_currency
 from raftpay_cli.command import ShortGroup, pass_settings
 from raftpay_cli.exits import ExitCode

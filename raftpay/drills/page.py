@@ -7,6 +7,7 @@ from math import ceil
 from string import Template
 from typing import Final
 
+from raftpay import money
 from raftpay.drills.history import PastDrill
 from raftpay.drills.judge import ALL_THERE
 from raftpay.drills.picture.svg import render
@@ -14,7 +15,6 @@ from raftpay.drills.picture.timeline import Series
 from raftpay.drills.report import Case, Payments, Report
 from raftpay.drills.standards import answers, seconds
 from raftpay.drills.strikes import KINDS
-from raftpay.payments import money
 
 _TITLES: Final = {
     "faults": "Drill: faults under load",

@@ -14,9 +14,9 @@ from typing import Final
 
 import msgspec
 
+from raftpay.app.views import ChangeView
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, NotCommitted
-from raftpay.gateway.views import ChangeView
 from raftpay.ledger import ChangePage
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024

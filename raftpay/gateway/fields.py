@@ -1,7 +1,5 @@
 """The JSON forms of single values. Amounts are strings, because JavaScript's numbers end at 2^53."""
 
-import time
-from functools import lru_cache
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta
@@ -25,9 +23,7 @@ OWN_IDS: Final = "(act|raftpay) [0-9a-z]{1,20}"
 ShownId = Annotated[str, Meta(pattern=rf"^([!-~]{{1,{ID_LENGTH_MAX}}}|{OWN_IDS})\Z")]
 Amount = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z", description="Minor units.", examples=["1234"])]
 SignedAmount = Annotated[str, Meta(pattern=r"^(0|-?[1-9][0-9]{0,18})\Z", description="Minor units.")]
-Sum = Annotated[str, Meta(description="Minor units.")]
 Currency = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
-Decimals = Annotated[int, Meta(description="Of the currency, by ISO 4217; 0 if that gives it none.")]
 # For JSON, 7.0 is an integer too.
 Whole = Annotated[float, Meta(multiple_of=1, extra_json_schema={"type": "integer"})]
 Code = Annotated[Whole, Meta(ge=0, le=CODE_MAX, description="A category of your own.")]
@@ -35,7 +31,6 @@ Reference = Annotated[str, Meta(max_length=REFERENCE_LENGTH_MAX)]
 Key = Annotated[str, Meta(min_length=1, max_length=METADATA_KEY_LENGTH_MAX)]
 Value = Annotated[str, Meta(max_length=METADATA_VALUE_LENGTH_MAX)]
 Metadata = Annotated[dict[Key, Value], Meta(max_length=METADATA_PAIRS_MAX)]
-Timestamp = Annotated[str, Meta(description="RFC 3339 in UTC, with nanoseconds.")]
 When = Annotated[
     str, Meta(description="An ISO 8601 date or time; UTC unless it has an offset.", examples=["2026-01-31T12:00:00Z"])
 ]
@@ -56,25 +51,9 @@ TransferFlagName = Literal[
     "linked",
 ]
 
-_NANOSECONDS: Final = 10**9
-
 
 def bits_of(kind: type[AccountFlag | TransferFlag], names: tuple[str, ...]) -> int:
     return sum({kind[name.upper()].value for name in names})
-
-
-@lru_cache(maxsize=1024)
-def names_of(kind: type[AccountFlag | TransferFlag], bits: int) -> tuple[str, ...]:
-    return tuple(name.lower() for name, flag in kind.__members__.items() if bits & flag)
-
-
-def timestamp_of(time_ns: int) -> str:
-    return f"{_second(time_ns // _NANOSECONDS)}.{time_ns % _NANOSECONDS:09d}Z"
-
-
-@lru_cache(maxsize=64)
-def _second(time_s: int) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(time_s))
 
 
 def first_instant(text: str, field: str) -> int:

@@ -16,9 +16,9 @@ from typing import Final
 
 import msgspec
 
+from raftpay import money
 from raftpay.client import AsyncClient
 from raftpay.ledger import Transfer, TransferRecord
-from raftpay.payments import money
 from raftpay.payments.derived import content_of
 from raftpay.payments.register import ASKED_AT_A_TIME, FILES, Register, Run, before_payments, note
 from raftpay.payments.teller import Teller, question

@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from raftpay import money
 from raftpay.ledger import AccountRecord, Transfer, TransferFlag
-from raftpay.payments import money
 from raftpay.payments.forms import ACCOUNT_FLAGS, TIMEOUT_S_MAX
 
 _PENDING: Final = int(TransferFlag.PENDING)

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
 
+from raftpay import money
 from raftpay.ledger import (
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
@@ -28,7 +29,6 @@ from raftpay.ledger import (
     TransferFlag,
 )
 from raftpay.ledger.metadata import is_metadata
-from raftpay.payments import money
 from raftpay.payments.teller import Strange
 
 # Given a line and its transfer: the id with which it is already paid, if it is.

@@ -6,9 +6,9 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
+from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.ledger import BATCH_EVENTS_MAX
-from raftpay.payments import money
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.kept import is_stream
 from raftpay.payments.layout import Layout

@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.payments import money
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022.message import PAYMENTS_MAX
 from raftpay.payments.iso20022.sample import order

@@ -15,12 +15,13 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final, Self, TextIO
 
+from raftpay import money
+from raftpay.app.json_lines import Event, line_of
 from raftpay.errors import ConfigError, StorageError
 from raftpay.ledger import ACTS, Account, AccountFlag, AccountRecord, Ledger, Transaction, TransferFlag, TransferRecord
 from raftpay.ledger.metadata import text_of
-from raftpay.payments import csv_out, moment, money
+from raftpay.payments import csv_out, moment
 from raftpay.payments.export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
-from raftpay.payments.json_lines import Event, line_of
 from raftpay.recovery.comparing import (
     NOT_AS_BEFORE,
     AccountFinding,

@@ -10,8 +10,8 @@ import nats.errors
 import nats.js.errors
 from nats.aio.client import Client
 
+from raftpay.app.views import ChangeView
 from raftpay.errors import ConfigError
-from raftpay.gateway.views import ChangeView
 from raftpay.relay.endpoints import DeliveryError, Nats
 
 ANSWER_S_MAX: Final = 15.0

@@ -15,10 +15,10 @@ import time
 from pathlib import Path
 from typing import Final
 
+from raftpay.app.views import ChangeView
 from raftpay.client import AsyncClient
 from raftpay.client.cursor_file import save_cursor, saved_cursor
 from raftpay.errors import ConfigError, NotCommitted, Rejected
-from raftpay.gateway.views import ChangeView
 from raftpay.ledger import ChangePage
 from raftpay.log import log_line
 from raftpay.relay.endpoints import DeliveryError, Endpoint, Endpoints, Nats, Webhook

@@ -13,8 +13,8 @@ from yarl import URL
 
 import raftpay
 from raftpay.addresses import is_loopback
+from raftpay.app.views import ChangeView
 from raftpay.errors import ConfigError
-from raftpay.gateway.views import ChangeView
 from raftpay.relay.endpoints import DeliveryError, Webhook
 
 ANSWER_S_MAX: Final = 15.0

@@ -5,12 +5,12 @@ from random import Random
 
 import pytest
 
+from raftpay.app.statement import Period, Statement
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.ledger.window import WindowSizes
-from raftpay.ops.statement import Period, Statement
 from raftpay.storage.sim_disk import SimDisk
 from tests.archive.histories import PLAIN, run
 from tests.ledger.random_commands import PENDING, VOID, CommandMaker

@@ -7,7 +7,7 @@ from xml.etree import ElementTree
 
 import pytest
 
-from raftpay.ops import statement
+from raftpay.app import statement
 from tests.gateway.web import Http
 from tests.payments.iso20022.messages import ANN, FIRM, Payment, pain001
 

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from raftpay.app.statement import PAGE_TRANSFERS, Period, Statement
 from raftpay.ledger import (
     Account,
     AccountQuery,
@@ -18,7 +19,6 @@ from raftpay.ledger import (
     TransferFlag,
     TransferRecord,
 )
-from raftpay.ops.statement import PAGE_TRANSFERS, Period, Statement
 
 
 def ledger_of(count: int) -> Ledger:

@@ -7,6 +7,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from raftpay.app.json_lines import event_in, line_of
 from raftpay.ledger import (
     TIME_MAX,
     Account,
@@ -27,7 +28,6 @@ from raftpay.ledger import (
 from raftpay.ledger.slices import at_once
 from raftpay.payments.export import PAYMENT_COLUMNS, payment_line
 from raftpay.payments.ids import next_id
-from raftpay.payments.json_lines import event_in, line_of
 from raftpay.payments.register import CURRENCY, FILES, RUNS, note
 from raftpay.recovery.comparing import NOT_AS_BEFORE, Fate, Finding, as_sent, compare_transfers, transaction_as_sent
 from tests.ledger.random_commands import SECOND, CommandMaker

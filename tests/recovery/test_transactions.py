@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 from raftpay import Account, Client, Condition, CursorLost, Transaction, Transfer, TransferFlag, TransferQuery
+from raftpay.app.json_lines import event_in
 from raftpay.config import render_local
 from raftpay.ledger import Command, CreateAccounts, CreateTransactions, CreateTransfers, Ledger
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from raftpay.payments.json_lines import event_in
 from raftpay.recovery.reconciling import LostFiles, reconcile
 from raftpay.recovery.undoing import Undoing
 from tests.conftest import QUICK

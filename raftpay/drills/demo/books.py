@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from raftpay import money
 from raftpay.drills.judge import Finding, Line, Tally, Witness, finding, ledger_size, same_ledger, some, too_many
 from raftpay.ledger import AccountRecord, TransferRecord
 from raftpay.ops.check import Check, check_books
-from raftpay.payments import money
 from raftpay.payments.register import FILES
 
 

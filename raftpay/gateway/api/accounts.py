@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
+from raftpay.app.views import AccountView, BalanceView, PageOf
 from raftpay.errors import OutcomeUnknown
 from raftpay.gateway.asked import Asked, Search, found, judge, read_back
 from raftpay.gateway.fields import (
@@ -21,7 +22,6 @@ from raftpay.gateway.fields import (
 )
 from raftpay.gateway.problems import ProblemError, problem, problem_of, refusal
 from raftpay.gateway.routes import Call, route
-from raftpay.gateway.views import AccountView, BalanceView, PageOf
 from raftpay.ledger import Account, AccountFlag, AccountsQuery, OperatorAction
 from raftpay.ledger.types import METADATA_PAIRS_MAX
 

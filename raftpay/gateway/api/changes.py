@@ -9,13 +9,13 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
+from raftpay.app.views import ChangeView
 from raftpay.errors import ClientError
 from raftpay.gateway.asked import Asked
 from raftpay.gateway.feeds import Events
 from raftpay.gateway.fields import Limit
 from raftpay.gateway.problems import problem_of
 from raftpay.gateway.routes import Call, route
-from raftpay.gateway.views import ChangeView
 
 _EVENT_STREAM: Final = "text/event-stream"
 # Proxies close a connection that is silent for long.

@@ -4,13 +4,14 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from raftpay.app.views import Decimals, Sum, Timestamp
 from raftpay.gateway.asked import Asked
-from raftpay.gateway.fields import Decimals, Sum, Timestamp, timestamp_of
 from raftpay.gateway.routes import Call, route
 from raftpay.health.findings import Diagnosis
 from raftpay.health.observed import Observed
 from raftpay.indicators import SAMPLES_MAX
-from raftpay.payments.money import exponent_of
+from raftpay.money import exponent_of
+from raftpay.times import timestamp_of
 
 
 class NodeView(Struct, omit_defaults=True):

@@ -7,16 +7,17 @@ from typing import Annotated, Final, Literal
 from aiohttp import web
 from msgspec import Meta, Struct
 
+from raftpay.app import statement
+from raftpay.app.views import Decimals, Sum, TransferView
 from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.api.transfers import Period
 from raftpay.gateway.asked import Asked, found
-from raftpay.gateway.fields import Decimals, Sum, When, first_instant, last_instant
+from raftpay.gateway.fields import When, first_instant, last_instant
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import XML, Call, route
-from raftpay.gateway.views import TransferView
 from raftpay.ledger import AccountQuery, TransferFlag
-from raftpay.ops import statement
-from raftpay.payments.money import exponent_of
+from raftpay.money import exponent_of
+from raftpay.payments.iso20022.camt import camt053
 
 # The time of the last line, the opening and closing balance, the balance so far, and the ledger's own cursor.
 _CURSOR: Final = re.compile(r"([0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(.+)")
@@ -93,7 +94,7 @@ async def get_camt053(call: Call, query: Between) -> web.StreamResponse:
     If the cluster fails on the way, the connection is cut, and the document is not well-formed.
     """
     account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
-    async with contextlib.aclosing(statement.camt053(call.client, account, _period(query))) as pieces:
+    async with contextlib.aclosing(camt053(call.client, account, _period(query))) as pieces:
         try:
             first = await anext(pieces)
         except ConfigError as error:

@@ -4,12 +4,12 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType
 
+from raftpay.app.views import TransactionView
 from raftpay.gateway.api.transfers import Movement
 from raftpay.gateway.asked import Asked, found, judge, read_back
 from raftpay.gateway.fields import Id, Metadata, SignedAmount
 from raftpay.gateway.problems import ProblemError
 from raftpay.gateway.routes import Call, route
-from raftpay.gateway.views import TransactionView
 from raftpay.ledger import Condition, Transaction
 from raftpay.ledger.types import AMOUNT_MAX, CONDITIONS_MAX, LEGS_MAX
 

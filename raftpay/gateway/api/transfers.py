@@ -4,6 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
+from raftpay.app.views import PageOf, TransferView
 from raftpay.gateway.asked import Asked, Paged, Search, found, judge, read_back
 from raftpay.gateway.fields import (
     Amount,
@@ -21,7 +22,6 @@ from raftpay.gateway.fields import (
 )
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import LINEAGE, Call, route
-from raftpay.gateway.views import PageOf, TransferView
 from raftpay.ledger import (
     AccountQuery,
     CreateTransferResult,

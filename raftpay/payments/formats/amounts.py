@@ -3,7 +3,8 @@
 import re
 from typing import Final
 
-from raftpay.payments import money, written
+from raftpay import money
+from raftpay.money import written
 from raftpay.payments.formats.columns import MINOR, Columns
 from raftpay.payments.formats.survey import REST_OF_AMOUNT, Number, Survey
 from raftpay.payments.options import PayOptions

@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final
 
 from raftpay.errors import ConfigError
-from raftpay.payments import written
+from raftpay.money import written
 from raftpay.payments.formats import headers
 from raftpay.payments.formats.headers import key
 from raftpay.payments.formats.records import Record

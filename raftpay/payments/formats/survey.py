@@ -5,7 +5,8 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
-from raftpay.payments import money, written
+from raftpay import money
+from raftpay.money import written
 from raftpay.payments.formats.columns import Columns
 from raftpay.payments.formats.records import Record
 

@@ -10,8 +10,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import dropwhile
 from typing import Final
 
+from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.payments import csv_out, money, written
+from raftpay.money import written
+from raftpay.payments import csv_out
 from raftpay.payments.formats.amounts import Amounts
 from raftpay.payments.formats.columns import MINOR, Columns, check_header, find_header, lacking
 from raftpay.payments.formats.encodings import encoding_of

@@ -4,8 +4,9 @@ import re
 from collections.abc import Iterable
 from decimal import Decimal
 
+from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.payments import money, written
+from raftpay.money import written
 from raftpay.payments.formats.amounts import Amounts
 from raftpay.payments.formats.columns import Columns
 from raftpay.payments.formats.records import Record

@@ -5,11 +5,15 @@ An entry has exactly one TxDtls of the same amount, because importers misread ba
 
 import json
 import re
+import time
+from collections.abc import AsyncGenerator
 from typing import Final
 
-from raftpay.errors import ConfigError
-from raftpay.ledger import REFERENCE_LENGTH_MAX, TransferFlag, TransferRecord
-from raftpay.payments import money
+from raftpay import money
+from raftpay.app.statement import AsyncStatement, Line, Period, Reading, posted
+from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError, QueryError
+from raftpay.ledger import REFERENCE_LENGTH_MAX, AccountRecord, TransferFlag, TransferRecord
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.values import optional, short_id, time_text
@@ -17,6 +21,33 @@ from raftpay.payments.iso20022.values import optional, short_id, time_text
 TAIL: Final = "</Stmt>\n</BkToCstmrStmt>\n</Document>\n"
 _NAME_LENGTH_MAX: Final = 70
 _INFORMATION_LENGTH_MAX: Final = 500
+
+
+async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -> AsyncGenerator[bytes]:
+    """A statement as camt.053.001.08 in UTF-8, a page at a time.
+
+    Raises ConfigError if ISO 20022 cannot express the currency (before the first piece) or an amount. After any error,
+    and if the lines do not lead to the closing balance, the document has no end, so that no reader takes it as whole.
+    """
+    found = await AsyncStatement.open(client, account, period)
+    yield camt_head(found).encode()
+    async for lines in found.pages():
+        yield camt_entries(lines).encode()
+    if found.difference() != (0, 0):
+        raise QueryError(f"the statement of {account.id} does not add up: ask again, then run `raftpay check --deep`")
+    yield TAIL.encode()
+
+
+def camt_head(found: Reading) -> str:
+    """An open period runs from the opening of the account, and until now."""
+    account, period, now_ns = found.account, found.period, time.time_ns()
+    last = min(period.last, max(now_ns, found.closing.timestamp))
+    opening = (min(period.first or account.created_at, last), posted(found.opening))
+    return head(account.id, account.currency, opening=opening, closing=(last, posted(found.closing)), now_ns=now_ns)
+
+
+def camt_entries(lines: list[Line]) -> str:
+    return "".join(entry(line.transfer, is_debit=line.is_debit) for line in lines)
 
 
 def head(account: str, currency: str, *, opening: tuple[int, int], closing: tuple[int, int], now_ns: int) -> str:

@@ -18,9 +18,9 @@ from fractions import Fraction
 from hashlib import blake2b
 from typing import BinaryIO, Final, NamedTuple
 
+from raftpay import money
 from raftpay.ledger import REFERENCE_LENGTH_MAX, Transfer, TransferFlag
 from raftpay.ledger.types import METADATA_VALUE_LENGTH_MAX
-from raftpay.payments import money
 from raftpay.payments.ids import SeenIds, digest
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.layouts import ORDER, REMITTANCE, RETURN, Layout

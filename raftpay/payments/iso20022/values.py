@@ -6,7 +6,7 @@ import string
 from fractions import Fraction
 from typing import Final, NoReturn
 
-from raftpay.payments import money
+from raftpay import money
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022.layouts import agent_paths
 from raftpay.payments.iso20022.parsing import Fields, MessageError

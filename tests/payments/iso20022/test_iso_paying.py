@@ -11,12 +11,13 @@ import pytest
 from mockbank import schema
 
 from raftpay import AsyncClient, Client
+from raftpay.app.statement import PAGE_TRANSFERS, Period
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, AccountFlag, CreateTransferResult, Transfer
 from raftpay.operations import Role
-from raftpay.ops.statement import PAGE_TRANSFERS, Period, camt053
 from raftpay.payments import csv_out
 from raftpay.payments.iso20022 import pay_message, status
+from raftpay.payments.iso20022.camt import camt053
 from raftpay.payments.register import FILES, RUNS, note
 from raftpay_cli.root import run
 from tests.node.cluster import run_scenario

@@ -1,0 +1,141 @@
+"""An account statement: the bookings of a period, between an opening and a closing balance, read page by page.
+
+A line is a transfer that moved money; pending transfers and voids only reserve and release. The first answer from the
+books fixes the end of the statement: later entries are not part of it. Only one page is in memory, however many lines
+there are. This module also checks that the lines lead from the opening to the closing balance; the books store balances
+and amounts separately.
+"""
+
+from collections.abc import AsyncIterator, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final, Protocol, Self
+
+from raftpay.client import AsyncClient
+from raftpay.ledger import TIME_MAX, AccountQuery, AccountRecord, BalanceRecord, Page, TransferFlag, TransferRecord
+
+# Transfers per request: what the reader keeps in memory, and a few milliseconds of a node's event loop.
+PAGE_TRANSFERS: Final = 250
+_MOVES_NOTHING: Final = int(TransferFlag.PENDING | TransferFlag.VOID_PENDING)
+_NOTHING_YET: Final = BalanceRecord(0, 0, 0, 0, 0)
+
+
+class Books(Protocol):
+    """The source of a statement: a client, or a ledger itself."""
+
+    def lookup_accounts(self, ids: Sequence[str], /) -> list[AccountRecord | None]: ...
+
+    def balance_at(self, account_id: str, time: int, /) -> BalanceRecord | None: ...
+
+    def account_transfers(self, query: AccountQuery, /) -> Page[TransferRecord]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Period:
+    """first, last: nanoseconds since the epoch, inclusive. An empty period has last before first."""
+
+    first: int = 0
+    last: int = TIME_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """balance: posted credits less debits, after the transfer."""
+
+    transfer: TransferRecord
+    is_debit: bool
+    balance: int
+
+    @property
+    def counterparty(self) -> str:
+        return self.transfer.credit_account if self.is_debit else self.transfer.debit_account
+
+
+class Reading:
+    """What is known of a statement while it is read. It does no I/O.
+
+    opening, closing: from the books. debits, credits, line_count: of the lines read so far.
+    """
+
+    def __init__(
+        self, account: AccountRecord, period: Period, *, opening: BalanceRecord | None, closing: BalanceRecord | None
+    ) -> None:
+        """The closing balance must be read first."""
+        self.account, self.period = account, period
+        self.closing = closing or _NOTHING_YET
+        # If nothing was booked in the period, the opening balance may include changes after the closing balance.
+        self.opening = self.closing if self.closing.timestamp < period.first else opening or _NOTHING_YET
+        self.debits = self.credits = self.line_count = 0
+
+    def _query(self, cursor: str) -> AccountQuery:
+        # Nothing after the last change included in the closing balance belongs to the statement.
+        first, last = self.period.first, self.closing.timestamp
+        return AccountQuery(self.account.id, time_from=first, time_to=last, limit=PAGE_TRANSFERS, cursor=cursor)
+
+    def _lines(self, page: Page[TransferRecord]) -> list[Line]:
+        return [self._line(transfer) for transfer in page.items if not transfer.flags & _MOVES_NOTHING]
+
+    def _line(self, transfer: TransferRecord) -> Line:
+        is_debit = transfer.debit_account == self.account.id
+        if is_debit:
+            self.debits += transfer.amount
+        else:
+            self.credits += transfer.amount
+        self.line_count += 1
+        return Line(transfer, is_debit, posted(self.opening) + self.credits - self.debits)
+
+    def difference(self) -> tuple[int, int]:
+        """By how much the debits and credits of opening balance plus lines exceed those of the closing balance. After
+        the last page this is (0, 0), unless the books are wrong or transfers were imported into the period meanwhile.
+        """
+        debits = self.opening.debits_posted + self.debits - self.closing.debits_posted
+        credits_ = self.opening.credits_posted + self.credits - self.closing.credits_posted
+        return debits, credits_
+
+
+class Statement(Reading):
+    """One statement, to be read once."""
+
+    def __init__(self, books: Books, account: AccountRecord, period: Period) -> None:
+        closing = books.balance_at(account.id, period.last)
+        opening = books.balance_at(account.id, period.first - 1) if period.first else None
+        super().__init__(account, period, opening=opening, closing=closing)
+        self._books = books
+
+    def pages(self) -> Iterator[list[Line]]:
+        """The lines, oldest first. Each page is requested when the one before is done."""
+        cursor = ""
+        while True:
+            page = self._books.account_transfers(self._query(cursor))
+            if lines := self._lines(page):
+                yield lines
+            if not (cursor := page.cursor):
+                return
+
+
+class AsyncStatement(Reading):
+    """The same for asyncio. Make one with `open`."""
+
+    _client: AsyncClient
+
+    @classmethod
+    async def open(cls, client: AsyncClient, account: AccountRecord, period: Period) -> Self:
+        closing = await client.balance_at(account.id, period.last)
+        opening = await client.balance_at(account.id, period.first - 1) if period.first else None
+        found = cls(account, period, opening=opening, closing=closing)
+        found._client = client
+        return found
+
+    async def pages(self) -> AsyncIterator[list[Line]]:
+        """As `Statement.pages`."""
+        cursor = ""
+        while True:
+            page = await self._client.account_transfers(self._query(cursor))
+            if lines := self._lines(page):
+                yield lines
+            if not (cursor := page.cursor):
+                return
+
+
+def posted(balances: BalanceRecord) -> int:
+    """The posted balance in the account's favour."""
+    return balances.credits_posted - balances.debits_posted

@@ -1,0 +1,211 @@
+"""The ledger's records as JSON: what the API returns, and what the relay sends."""
+
+from functools import lru_cache
+from typing import Annotated, Generic, Self, TypeVar
+
+from msgspec import Meta, Struct
+
+from raftpay.ledger import (
+    AccountFlag,
+    AccountRecord,
+    BalanceRecord,
+    Change,
+    TransactionRecord,
+    TransferFlag,
+    TransferRecord,
+)
+from raftpay.ledger.records import AccountStatus, PendingStatus
+from raftpay.money import exponent_of
+from raftpay.times import timestamp_of
+
+Item = TypeVar("Item")
+Sum = Annotated[str, Meta(description="Minor units.")]
+Decimals = Annotated[int, Meta(description="Of the currency, by ISO 4217; 0 if that gives it none.")]
+Timestamp = Annotated[str, Meta(description="RFC 3339 in UTC, with nanoseconds.")]
+By = Annotated[str, Meta(description="The name in the caller's token or certificate, where it was recorded.")]
+
+
+@lru_cache(maxsize=1024)
+def names_of(kind: type[AccountFlag | TransferFlag], bits: int) -> tuple[str, ...]:
+    return tuple(name.lower() for name, flag in kind.__members__.items() if bits & flag)
+
+
+class PageOf(Struct, Generic[Item]):
+    items: list[Item]
+    next: Annotated[str | None, Meta(description="The `cursor` of the next page; null at the end.")]
+
+
+class BalanceView(Struct, gc=False):
+    balance: Annotated[str, Meta(description="Posted credits less posted debits, in minor units.")]
+    debits_pending: Sum
+    debits_posted: Sum
+    credits_pending: Sum
+    credits_posted: Sum
+    currency: str
+    decimals: Decimals
+
+    @classmethod
+    def of(cls, record: AccountRecord | BalanceRecord, currency: str) -> "BalanceView":
+        return BalanceView(*_balances(record, currency))
+
+
+def _balances(record: AccountRecord | BalanceRecord, currency: str) -> tuple[str, str, str, str, str, str, int]:
+    return (
+        str(record.credits_posted - record.debits_posted),
+        str(record.debits_pending),
+        str(record.debits_posted),
+        str(record.credits_pending),
+        str(record.credits_posted),
+        currency,
+        exponent_of(currency),
+    )
+
+
+class AccountView(Struct, gc=False):
+    id: str
+    balance: Annotated[str, Meta(description="Posted credits less posted debits, in minor units.")]
+    debits_pending: Sum
+    debits_posted: Sum
+    credits_pending: Sum
+    credits_posted: Sum
+    currency: str
+    decimals: Decimals
+    available: Annotated[str | None, Meta(description="The largest transfer that its limit allows; null without one.")]
+    overdraft_limit: Sum
+    status: AccountStatus
+    flags: tuple[str, ...]
+    code: int
+    reference: str
+    metadata: dict[str, str]
+    by: By
+    created_at: Timestamp
+
+    @classmethod
+    def of(cls, record: AccountRecord) -> Self:
+        return cls(
+            record.id,
+            *_balances(record, record.currency),
+            None if record.available is None else str(record.available),
+            str(record.overdraft_limit),
+            record.status,
+            names_of(AccountFlag, record.flags),
+            record.code,
+            record.reference,
+            record.metadata,
+            record.by,
+            timestamp_of(record.created_at),
+        )
+
+
+class TransferView(Struct, gc=False):
+    """A transfer, hold, post, void or reversal; `flags` says which."""
+
+    id: str
+    debit_account: str
+    credit_account: str
+    amount: Annotated[str, Meta(description="What it moved, reserved or released, in minor units.")]
+    currency: str
+    decimals: Decimals
+    flags: tuple[str, ...]
+    code: int
+    reference: str
+    metadata: dict[str, str]
+    target_id: Annotated[str, Meta(description="What it posts, voids or reverses, or empty.")]
+    transaction_id: Annotated[str, Meta(description="Of which it is a leg, or empty.")]
+    timeout_s: int
+    pending_status: Annotated[PendingStatus, Meta(description="The state of a hold; empty for other transfers.")]
+    by: By
+    time: Timestamp
+
+    @classmethod
+    def of(cls, record: TransferRecord) -> Self:
+        return cls(
+            record.id,
+            record.debit_account,
+            record.credit_account,
+            str(record.amount),
+            record.currency,
+            exponent_of(record.currency),
+            names_of(TransferFlag, record.flags),
+            record.code,
+            record.reference,
+            record.metadata,
+            record.target_id,
+            record.transaction_id,
+            record.timeout_s,
+            record.pending_status,
+            record.by,
+            timestamp_of(record.timestamp),
+        )
+
+
+class TransactionView(Struct, gc=False):
+    """A token that is limited to some accounts sees only their legs and balances."""
+
+    id: str
+    legs: list[TransferView]
+    balances: Annotated[dict[str, BalanceView], Meta(description="By account, right after the transaction.")]
+    metadata: dict[str, str]
+    reverses: Annotated[str, Meta(description="The transaction that it undoes, or empty.")]
+    by: By
+    time: Timestamp
+
+    @classmethod
+    def of(cls, record: TransactionRecord) -> Self:
+        currencies = {side: leg.currency for leg in record.legs for side in (leg.debit_account, leg.credit_account)}
+        return cls(
+            record.id,
+            [TransferView.of(leg) for leg in record.legs],
+            {account: BalanceView.of(balances, currencies[account]) for account, balances in record.balances.items()},
+            record.metadata,
+            record.reverses,
+            record.by,
+            timestamp_of(record.timestamp),
+        )
+
+
+class ChangeView(Struct, omit_defaults=True, gc=False):
+    """One event. It is the same through every gateway, and never changes."""
+
+    sequence: Annotated[int, Meta(description="1 for the ledger's first event.")]
+    cursor: Annotated[str, Meta(description="Pass it as `after` to continue with the next event.")]
+    kind: Annotated[str, Meta(description="Such as `transfer.made`. Skip kinds that you do not know.")]
+    time: Timestamp
+    by: By
+    transfer: TransferView | None = None
+    transaction: TransactionView | None = None
+    account: AccountView | None = None
+    account_id: str = ""
+    currency: str = ""
+    decimals: Decimals | None = None
+    overdraft_limit: Sum | None = None
+    metadata: dict[str, str] | None = None
+    act: Annotated[str, Meta(description="What an admin did.")] = ""
+    balances: Annotated[dict[str, BalanceView], Meta(description="By account, right after the event.")] = {}
+    is_linked: Annotated[bool, Meta(description="The next event belongs to the same chain or transaction.")] = False
+
+    @classmethod
+    def of(cls, change: Change) -> Self:
+        record = change.transfer or change.account
+        currency = record.currency if record else ""
+        balances = {account: BalanceView.of(after, currency) for account, after in change.balances.items()}
+        # Its accounts may have different currencies.
+        transaction = TransactionView.of(change.transaction) if change.transaction else None
+        return cls(
+            change.sequence,
+            change.cursor,
+            change.kind,
+            timestamp_of(change.time),
+            change.by,
+            TransferView.of(change.transfer) if change.transfer else None,
+            transaction,
+            AccountView.of(change.account) if change.account else None,
+            change.account_id,
+            change.currency,
+            exponent_of(change.currency) if change.currency else None,
+            None if change.overdraft_limit is None else str(change.overdraft_limit),
+            change.metadata,
+            change.act,
+            transaction.balances if transaction else balances,
+            change.is_linked,
+        )

@@ -1,0 +1,54 @@
+"""Amounts as Decimal, for programs: converted exactly or not at all, whatever the decimal context says."""
+
+from decimal import Decimal
+from typing import Final
+
+from raftpay.ledger.types import AMOUNT_MAX
+from raftpay.money import EXPONENTS, AmountError
+
+DECIMALS_MAX: Final = 18
+
+
+def to_minor(amount: Decimal | int, currency: str, *, decimals: int | None = None) -> int:
+    """Return an amount in minor units: `to_minor(Decimal("12.34"), "EUR")` is 1234. It never rounds.
+
+    decimals: of the currency, 0 to 18. Required if ISO 4217 gives it none, as for a token or gold.
+
+    Raises AmountError for a float, a fraction of a minor unit, or more than 2^63-1 minor units either way.
+    """
+    places = _places(currency, decimals)
+    if type(amount) is bool or not isinstance(amount, Decimal | int) or not Decimal(amount).is_finite():
+        raise AmountError(f'amount: found {amount!r}, expected a finite Decimal, such as Decimal("12.34")')
+    exact = Decimal(amount)
+    if not exact:
+        return 0
+    # Compared first, because an exponent can be too large to compute with.
+    if exact.copy_abs() > to_decimal(AMOUNT_MAX, currency, decimals=places):
+        raise AmountError(f"{exact} {currency} is more than an amount can hold: at most 2^63-1 minor units")
+    if exact.adjusted() >= -places:
+        numerator, denominator = exact.as_integer_ratio()
+        minor, rest = divmod(numerator * int(10**places), denominator)
+        if not rest:
+            return minor
+    raise AmountError(f"{exact} has more decimals than {currency}, which has {places}: round it first, with quantize()")
+
+
+def to_decimal(amount_minor: int, currency: str, *, decimals: int | None = None) -> Decimal:
+    """Return minor units as a Decimal: `to_decimal(1234, "EUR")` is Decimal("12.34").
+
+    decimals: as for `to_minor`. Raises AmountError.
+    """
+    places = _places(currency, decimals)
+    if type(amount_minor) is not int:
+        raise AmountError(f"amount_minor: found {amount_minor!r}, expected an integer")
+    return Decimal(f"{amount_minor}E-{places}")
+
+
+def _places(currency: str, decimals: int | None) -> int:
+    if decimals is None:
+        if currency not in EXPONENTS:
+            raise AmountError(f"ISO 4217 gives no decimals for {currency!r}: correct the code, or pass decimals=N")
+        return EXPONENTS[currency]
+    if type(decimals) is not int or not 0 <= decimals <= DECIMALS_MAX:
+        raise AmountError(f"decimals: found {decimals!r}, expected an integer from 0 to {DECIMALS_MAX}")
+    return decimals
