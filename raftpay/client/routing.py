@@ -21,19 +21,11 @@ from msgspec import Struct
 
 from raftpay.client.arguments import parse_address
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.operations import Kind
+from raftpay.operations import OPERATIONS, Kind
 from raftpay.wire.rpc import RpcError, explained
 
 # Addresses that one client remembers: those it was given, and those that nodes named as the leader's.
 ADDRESSES_MAX: Final = 16
-# What an action changes, and so where its caller can see whether it happened.
-_CHANGED: Final = {
-    "operate": "the account",
-    "update_account": "the account",
-    "add_member": "the members",
-    "remove_member": "the members",
-    "hand_over": "the status",
-}
 GO_ON: Final = "Find out which payments are missing, then continue with a new client"
 # Another process may have sent the same ids: a client speaks only of its own attempts.
 SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send it again, with the same ids"
@@ -346,7 +338,8 @@ class Effort:
             return GiveUp(NotCommitted(found, advice))
         which = "But an earlier attempt" if self._was_refused else "It"
         if self._kind is Kind.ACT:
-            look = f"{which} may have happened, or may still: look at {_CHANGED[self.method]} before you send it again"
+            where = OPERATIONS[self.method].look_at
+            look = f"{which} may have happened, or may still: look at {where} before you send it again"
             return GiveUp(OutcomeUnknown(found, look))
         return GiveUp(OutcomeUnknown(found, f"{which} may have happened: send it again, with the same ids"))
 

@@ -15,7 +15,8 @@ from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.ledger.types import Unsigned
 from raftpay.operations import OPERATIONS, Operation
 from raftpay.service.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, Outlet
-from raftpay.service.requests import EVENT_CHECKS, CheckedRequest, word_complaint
+from raftpay.service.requests import CheckedRequest, word_complaint
+from raftpay.service.service import ENTRIES
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
 
 # Service.begin. Any: each operation has its own types.
@@ -77,8 +78,8 @@ def begin_request(begin: Begin, call: RpcCall, request: RpcRequest) -> None:
     operation = OPERATIONS.get(request.method)
     if operation is None:
         call.refuse(METHOD_NOT_FOUND, f"there is no method {request.method!r}; there are {', '.join(OPERATIONS)}")
-    elif operation in EVENT_CHECKS:
-        begin(call, operation, partial(_read_events, request.params, EVENT_CHECKS[operation]))
+    elif check := ENTRIES[operation].check:
+        begin(call, operation, partial(_read_events, request.params, check))
     else:
         begin(call, operation, partial(_read, operation, request.params))
 

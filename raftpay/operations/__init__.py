@@ -45,6 +45,8 @@ Read = Literal["linearizable", "local"] | Annotated[float, Meta(ge=0)]
 
 # What one event came to: a number of its result enum.
 ResultNumber = Annotated[int, Meta(ge=0, le=255)]
+# Of a write that is no batch: its time and its result.
+Outcome = tuple[int, ResultNumber]
 
 
 class Role(Enum):
@@ -385,25 +387,17 @@ Reply = TypeVar("Reply")
 
 
 class Operation(Generic[Asked, Reply]):
-    """A row. role: required of the caller. sentence: for the reference. Its name is also that of the client's
-    method.
+    """A row: a Query or a Write. role: required of the caller. sentence: for the reference. Its name is also that of
+    the client's method.
     """
 
     name: str
+    kind: Kind
+    look_at = ""
 
     # `X | None` is a UnionType, from which the type checker cannot infer X: such a row spells out its type.
-    def __init__(
-        self,
-        request: type[Asked],
-        reply: type[Reply] | UnionType,
-        role: Role,
-        sentence: str,
-        *,
-        kind: Kind = Kind.QUESTION,
-    ) -> None:
-        self.kind, self.role = kind, role
-        self.request, self.reply = request, reply
-        self.sentence = sentence
+    def __init__(self, request: type[Asked], reply: type[Reply] | UnionType, role: Role, sentence: str) -> None:
+        self.request, self.reply, self.role, self.sentence = request, reply, role, sentence
 
     def __set_name__(self, table: type, name: str) -> None:
         self.name = name
@@ -423,122 +417,130 @@ class Operation(Generic[Asked, Reply]):
         return msgspec.msgpack.Decoder(self.reply, strict=False)
 
 
+class Query(Operation[Asked, Reply]):
+    kind = Kind.QUESTION
+
+
+class Write(Operation[Asked, Reply]):
+    """look_at: None if it is safe to send again. Otherwise, where a caller in doubt sees whether it happened."""
+
+    def __init__(
+        self, request: type[Asked], reply: type[Reply], role: Role, sentence: str, *, look_at: str | None
+    ) -> None:
+        super().__init__(request, reply, role, sentence)
+        self.kind, self.look_at = Kind.ACT if look_at else Kind.ONCE, look_at or ""
+
+
 class Operations:
     """The table. Whatever a request creates or changes is in the logs of a majority before the reply is sent."""
 
-    create_accounts = Operation(NewAccounts, tuple[int, bytes], Role.PAYER, "Opens accounts.", kind=Kind.ONCE)
-    create_transfers = Operation(NewTransfers, tuple[int, bytes], Role.PAYER, "Moves money.", kind=Kind.ONCE)
-    create_transactions = Operation(
-        NewTransactions, tuple[int, bytes, list[Receipt]], Role.PAYER, "Moves money, all legs or none.", kind=Kind.ONCE
+    create_accounts = Write(NewAccounts, tuple[int, bytes], Role.PAYER, "Opens accounts.", look_at=None)
+    create_transfers = Write(NewTransfers, tuple[int, bytes], Role.PAYER, "Moves money.", look_at=None)
+    create_transactions = Write(
+        NewTransactions, tuple[int, bytes, list[Receipt]], Role.PAYER, "Moves money, all legs or none.", look_at=None
     )
-    update_account = Operation(
-        AccountUpdate, tuple[int, ResultNumber], Role.PAYER, "Changes an account's metadata.", kind=Kind.ACT
-    )
-    operate = Operation(
+    update_account = Write(AccountUpdate, Outcome, Role.PAYER, "Changes an account's metadata.", look_at="the account")
+    operate = Write(
         AccountAct,
-        tuple[int, ResultNumber],
+        Outcome,
         Role.CONTROLLER,
         "Freezes an account, unfreezes it, or sets its overdraft limit.",
-        kind=Kind.ACT,
+        look_at="the account",
     )
-    lookup_accounts = Operation(
+    lookup_accounts = Query(
         Lookup, list[AccountRecord | None], Role.READER, "The account of each id, in order; null if there is none."
     )
-    lookup_transfers = Operation(
+    lookup_transfers = Query(
         Lookup, list[TransferRecord | None], Role.READER, "The transfer of each id, in order; null if there is none."
     )
-    lookup_transactions = Operation(
+    lookup_transactions = Query(
         Lookup, list[TransactionRecord | None], Role.READER, "The transaction of each id; null if there is none."
     )
-    lookup_refusals = Operation(
+    lookup_refusals = Query(
         Lookup, list[ResultNumber], Role.READER, "The result that spent each id (`id_already_failed`); 0 if unknown."
     )
-    account_transfers = Operation(
-        OfAccount, Page[TransferRecord], Role.READER, "A page of the transfers of one account."
-    )
-    account_balances = Operation(
+    account_transfers = Query(OfAccount, Page[TransferRecord], Role.READER, "A page of the transfers of one account.")
+    account_balances = Query(
         OfAccount, Page[BalanceRecord], Role.READER, "A page of the balances of an account after each of its transfers."
     )
-    balance_at: Operation[BalanceAt, BalanceRecord | None] = Operation(
+    balance_at: Operation[BalanceAt, BalanceRecord | None] = Query(
         BalanceAt, BalanceRecord | None, Role.READER, "The balances of an account at a time, or null."
     )
-    query_transfers = Operation(
+    query_transfers = Query(
         OfTransfers, Page[TransferRecord], Role.READER, "A page of the transfers that match the query."
     )
-    list_accounts = Operation(
-        OfAccounts, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation."
-    )
-    changes = Operation(
+    list_accounts = Query(OfAccounts, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation.")
+    changes = Query(
         ChangesAfter,
         ChangePage,
         Role.READER,
         "The events after a cursor, `start`, `end` or `@NANOSECONDS`. Waits up to 10 s.",
     )
-    trial_balance = Operation(
+    trial_balance = Query(
         Question, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."
     )
-    state_digest = Operation(
+    state_digest = Query(
         DigestAt, StateDigest, Role.MONITOR, "A digest of the ledger for comparing nodes, once `index` is applied."
     )
-    status = Operation(Request, NodeStatus, Role.MONITOR, "How the node sees itself and the cluster.")
-    indicators = Operation(SamplesAfter, Samples, Role.MONITOR, "The node's indicators: each second of 15 minutes.")
-    members = Operation(Request, MemberList, Role.MONITOR, "Who belongs to the cluster, as the node sees it.")
-    found = Operation(
-        Founders,
-        Founded,
-        Role.ADMIN,
-        "Bootstraps the cluster with a new, empty ledger. Safe to repeat.",
-        kind=Kind.ONCE,
+    status = Query(Request, NodeStatus, Role.MONITOR, "How the node sees itself and the cluster.")
+    indicators = Query(SamplesAfter, Samples, Role.MONITOR, "The node's indicators: each second of 15 minutes.")
+    members = Query(Request, MemberList, Role.MONITOR, "Who belongs to the cluster, as the node sees it.")
+    found = Write(
+        Founders, Founded, Role.ADMIN, "Bootstraps the cluster with a new, empty ledger. Safe to repeat.", look_at=None
     )
-    opening = Operation(Request, Opening, Role.ADMIN, "What opening a restored ledger will do.")
-    open_books = Operation(
+    opening = Query(Request, Opening, Role.ADMIN, "What opening a restored ledger will do.")
+    open_books = Write(
         OpenBooks,
-        tuple[int, ResultNumber],
+        Outcome,
         Role.ADMIN,
         "Opens a restored ledger for writes. Safe to repeat. Replies with the time and 0.",
-        kind=Kind.ONCE,
+        look_at=None,
     )
-    take_over = Operation(
+    take_over = Write(
         TakeOver,
-        tuple[int, ResultNumber],
+        Outcome,
         Role.ADMIN,
         "Lets a standby replace the cluster that it follows, whose ledger becomes read-only for good. `unknown` "
         "while that is under way: send it again. Replies with the time and 0.",
-        kind=Kind.ONCE,
+        look_at=None,
     )
-    add_member = Operation(
-        NewMember, MembersChanged, Role.ADMIN, "Adds a node, which votes once it has caught up.", kind=Kind.ACT
+    add_member = Write(
+        NewMember, MembersChanged, Role.ADMIN, "Adds a node, which votes once it has caught up.", look_at="the members"
     )
-    remove_member = Operation(OldMember, MembersChanged, Role.ADMIN, "Removes a node, alive or dead.", kind=Kind.ACT)
-    hand_over = Operation(OldMember, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", kind=Kind.ACT)
-    log_in = Operation(
+    remove_member = Write(
+        OldMember, MembersChanged, Role.ADMIN, "Removes a node, alive or dead.", look_at="the members"
+    )
+    hand_over = Write(
+        OldMember, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", look_at="the status"
+    )
+    log_in = Query(
         Token,
         str,
         Role.MONITOR,
         "Presents a token instead of a certificate, as the first request of a connection. Replies with the token's "
         "name; wait for that before you send more.",
     )
-    greet = Operation(
+    greet = Query(
         Greeting,
         EpochInfo,
         Role.MONITOR,
         "Sends the lineage that the client knows, and returns that of this ledger. If they differ, writes on this "
         "connection are refused (`restored`).",
     )
-    list_access = Operation(Question, list[AccessInfo], Role.ADMIN, "The access list.")
-    add_access = Operation(
+    list_access = Query(Question, list[AccessInfo], Role.ADMIN, "The access list.")
+    add_access = Write(
         NewAccess,
-        tuple[int, ResultNumber],
+        Outcome,
         Role.ADMIN,
         "Grants a role to a new name. Replies with the time and a result number.",
-        kind=Kind.ONCE,
+        look_at=None,
     )
-    remove_access = Operation(
+    remove_access = Write(
         OldAccess,
-        tuple[int, ResultNumber],
+        Outcome,
         Role.ADMIN,
         "Revokes a name, for tokens and certificates, for ever. Replies as `add_access`.",
-        kind=Kind.ONCE,
+        look_at=None,
     )
 
 

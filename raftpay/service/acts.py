@@ -7,7 +7,7 @@ has one, and only changes to accounts leave a row (ledger/notes.py).
 import asyncio
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -20,11 +20,10 @@ from raftpay.errors import (
     ProtocolError,
     RaftError,
 )
-from raftpay.ledger import ID_LENGTH_MAX, Access, Act, Operate, OperatorAction, UpdateAccount
+from raftpay.ledger import ID_LENGTH_MAX, Access, Act, Operate, OperatorAction
 from raftpay.ledger.forms import is_id
 from raftpay.operations import (
     AccountAct,
-    AccountUpdate,
     Founded,
     Founders,
     MembersChanged,
@@ -32,8 +31,6 @@ from raftpay.operations import (
     NewMember,
     OldAccess,
     OldMember,
-    Operation,
-    Operations,
     Role,
 )
 from raftpay.replica.replica import Replica
@@ -48,22 +45,12 @@ _VERSION: Final = 3
 
 
 class Acts:
-    """handlers: by operation; each takes the request of its row."""
+    """Each public method carries out the operation of its name."""
 
     def __init__(self, config: ClusterConfig, replica: Replica, group_commit: GroupCommit, refusals: Refusals) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         self._machine = replica.machine
         self._group_commit, self._refusals = group_commit, refusals
-        self.handlers: dict[Operation[Any, Any], Callable[[Call, Any], None]] = {  # Any: the type of each row
-            Operations.operate: self._operate,
-            Operations.update_account: self._update_account,
-            Operations.found: self._found,
-            Operations.add_member: self._add_member,
-            Operations.remove_member: self._remove_member,
-            Operations.hand_over: self._hand_over,
-            Operations.add_access: self._add_access,
-            Operations.remove_access: self._remove_access,
-        }
         # Membership changes in progress; a task without a reference may be garbage collected.
         self._changes: set[asyncio.Task[None]] = set()
 
@@ -79,7 +66,7 @@ class Acts:
 
     # ---- accounts ---------------------------------------------------------------------------------------------------
 
-    def _operate(self, call: Call, asked: AccountAct) -> None:
+    def operate(self, call: Call, asked: AccountAct) -> None:
         # Enough is left of an overlong id to be just as invalid.
         change = Operate(asked.action, asked.account_id[: ID_LENGTH_MAX + 1], asked.overdraft_limit)
         if self._is_recorded(call):
@@ -88,13 +75,9 @@ class Acts:
         else:
             self._group_commit.submit(call, check_act(replace(change, by=call.caller.recorded_name)), is_single=True)
 
-    def _update_account(self, call: Call, asked: AccountUpdate) -> None:
-        update = UpdateAccount(asked.account_id[: ID_LENGTH_MAX + 1], asked.metadata, call.caller.recorded_name)
-        self._group_commit.submit(call, check_act(update), is_single=True)
-
     # ---- access -----------------------------------------------------------------------------------------------------
 
-    def _add_access(self, call: Call, asked: NewAccess) -> None:
+    def add_access(self, call: Call, asked: NewAccess) -> None:
         role, accounts = asked.role.value, asked.accounts
         if asked.name == call.caller.name:
             # The access list also limits a certificate of the same name.
@@ -112,7 +95,7 @@ class Acts:
         what = f"add_access {asked.name} {role} {accounts}".rstrip()
         self._change_access(call, what, Access(asked.name, role, asked.token, accounts))
 
-    def _remove_access(self, call: Call, asked: OldAccess) -> None:
+    def remove_access(self, call: Call, asked: OldAccess) -> None:
         if asked.name == call.caller.name:
             # So at least one admin is left, who can do this.
             call.refuse(FORBIDDEN, f"{asked.name} would lock itself out for good: do this as another admin")
@@ -148,7 +131,7 @@ class Acts:
 
     # ---- members ----------------------------------------------------------------------------------------------------
 
-    def _found(self, call: Call, asked: Founders) -> None:
+    def found(self, call: Call, asked: Founders) -> None:
         """Start a new ledger, as requested by an operator."""
         if self._config.standby is not None and not self._raft.members:
             raise ProtocolError(
@@ -161,7 +144,7 @@ class Acts:
         else:
             call.answer(Founded(is_new, sorted(self._raft.members)))
 
-    def _add_member(self, call: Call, asked: NewMember) -> None:
+    def add_member(self, call: Call, asked: NewMember) -> None:
         has_tls = self._config.tls is not None
         complaints = {
             "name": name_complaint(asked.name),
@@ -177,12 +160,12 @@ class Acts:
             lambda: self._raft.add_member(asked.name, peer=asked.peer, client=asked.client),
         )
 
-    def _remove_member(self, call: Call, asked: OldMember) -> None:
+    def remove_member(self, call: Call, asked: OldMember) -> None:
         if complaint := name_complaint(asked.name):
             raise ProtocolError(f"name: {complaint}")
         self._change(call, f"remove_member {asked.name}", lambda: self._raft.remove_member(asked.name))
 
-    def _hand_over(self, call: Call, asked: OldMember) -> None:
+    def hand_over(self, call: Call, asked: OldMember) -> None:
         if complaint := name_complaint(asked.name):
             raise ProtocolError(f"name: {complaint}")
         try:

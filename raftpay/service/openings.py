@@ -2,14 +2,14 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import ClockError, NotCommitted, NotLeaderError, OutcomeUnknown, ProtocolError, Rejected
 from raftpay.ledger import Act
-from raftpay.operations import EpochInfo, Greeting, OpenBooks, Opening, Operation, Operations, Request, TakeOver
+from raftpay.operations import EpochInfo, Greeting, OpenBooks, Opening, Request, TakeOver
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import INVALID, UNAVAILABLE, UNKNOWN, Call, Refusals
@@ -31,7 +31,7 @@ def described(epoch: Epoch) -> EpochInfo:
 
 
 class Openings:
-    """handlers: by operation; each takes the request of its row."""
+    """Each public method carries out the operation of its name."""
 
     def __init__(
         self,
@@ -46,24 +46,18 @@ class Openings:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
         self._machine = replica.machine
         self._group_commit, self._reads, self._refusals = group_commit, reads, refusals
-        self.handlers: dict[Operation[Any, Any], Callable[[Call, Any], None]] = {  # Any: the type of each row
-            Operations.greet: self._greet,
-            Operations.opening: self._opening,
-            Operations.open_books: self._open_books,
-            Operations.take_over: self._take_over,
-        }
         self._inheriting, self._following = protection.inheriting, protection.following
         # A task without a reference may be garbage collected.
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def _greet(self, call: Call, asked: Greeting) -> None:
+    def greet(self, call: Call, asked: Greeting) -> None:
         call.outlet.lineage = asked.lineage
         # Without a leader, this may be what is left of a cluster that was replaced. An empty disk, which has only the
         # first entry of every log, knows no books yet.
         may_know = self._raft.leader is not None and self._raft.applied_index > 1
         call.answer(replace(described(self._machine.epoch), is_open=self._machine.epoch.is_open and may_know))
 
-    def _opening(self, call: Call, _: Request) -> None:
+    def opening(self, call: Call, _: Request) -> None:
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         # A leader that was replaced may not know that the books are open.
@@ -87,7 +81,7 @@ class Openings:
                     call, inheriting.predecessor(), lambda found: call.answer(replace(opening, predecessor=found))
                 )
 
-    def _open_books(self, call: Call, asked: OpenBooks) -> None:
+    def open_books(self, call: Call, asked: OpenBooks) -> None:
         self._check_may_open()
         if (inheriting := self._must_inherit()) is None:
             self._open(call)
@@ -129,7 +123,7 @@ class Openings:
         after = replace(epoch, is_open=True, lineage=lineage, time=self._time())
         self._group_commit.turn(call, check_act(act), after)
 
-    def _take_over(self, call: Call, asked: TakeOver) -> None:
+    def take_over(self, call: Call, asked: TakeOver) -> None:
         if not self._raft.is_ready:
             raise NotLeaderError(self._raft.leader)
         if self._machine.epoch.is_copy:

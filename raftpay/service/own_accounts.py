@@ -29,9 +29,12 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.create_transactions import completed
 from raftpay.ledger.permissions import OF_FOREIGN_CREDIT, is_theirs
-from raftpay.operations import Operation, Operations, Role
+from raftpay.operations import Operation, Operations
 from raftpay.service.hold_owners import MARK_PREFIX
 from raftpay.service.requests import CheckedRequest
+
+# The accounts that a request uses; None if it concerns all. Any: the request type of its row.
+Uses = Callable[[Any], Iterable[str]] | None
 
 _batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | CreateTransactions).decode
 # The ids that `raftpay pay` makes (payments/register.py, ids.py). They are predictable, and taking one blocks a file.
@@ -77,7 +80,7 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
     ]
 
 
-def _used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
+def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
     """The accounts of a post, void or reversal are those of its target: see ledger/permissions.py."""
     for event in events:
         if message := _OF_MESSAGE.fullmatch(event.id):
@@ -92,33 +95,16 @@ def _used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
             yield event.credit_account
 
 
-def _used_by_transactions(request: CreateTransactions) -> Iterator[str]:
+def used_by_transactions(request: CreateTransactions) -> Iterator[str]:
     for event in request.events:
         if message := _OF_MESSAGE.fullmatch(event.id):
             yield message[1]
-        yield from _used_by_transfers(event.legs)
+        yield from used_by_transfers(event.legs)
         yield from (condition.account_id for condition in event.conditions)
 
 
-# The accounts that a request uses. Operations that are missing here concern all accounts.
-_USED: Final[dict[Operation[Any, Any], Callable[[Any], Iterable[str]]]] = {  # Any: each row has types of its own
-    Operations.create_accounts: lambda request: (event.id for event in request.events if event not in _REGISTER),
-    Operations.create_transfers: lambda request: _used_by_transfers(request.events),
-    Operations.create_transactions: _used_by_transactions,
-    Operations.update_account: lambda request: [request.account_id],
-    Operations.operate: lambda request: [request.account_id],
-    Operations.lookup_accounts: lambda request: request.ids,
-    Operations.lookup_transfers: lambda _: (),  # see only_theirs
-    # The answers to these leave out the rest.
-    Operations.changes: lambda _: (),
-    Operations.lookup_transactions: lambda _: (),
-    Operations.lookup_refusals: lambda _: (),
-    Operations.query_transfers: lambda _: (),
-    Operations.account_transfers: lambda request: [request.query.account_id],
-    Operations.account_balances: lambda request: [request.query.account_id],
-    Operations.balance_at: lambda request: [request.account_id],
-    Operations.list_accounts: lambda request: [request.query.prefix],
-}
+def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
+    return (event.id for event in request.events if event not in _REGISTER)
 
 
 def only_theirs(reply: object, prefix: str) -> object:
@@ -137,17 +123,15 @@ def _concerns(transfer: TransferRecord, prefix: str) -> bool:
     return is_theirs(transfer.debit_account, prefix) or is_theirs(transfer.credit_account, prefix)
 
 
-def complaint_about(operation: Operation[Any, Any], request: Any, prefix: str) -> str:  # Any: the type of each row
+def complaint_about(operation: Operation[Any, Any], uses: Uses, request: Any, prefix: str) -> str:  # Any: by row
     """Why a caller limited to that prefix may not do this; "" if it may."""
-    if operation.role is Role.MONITOR:
-        return ""
     if operation is Operations.query_transfers and not (request.query.reference or request.query.metadata):
         return "query_transfers concerns all accounts, unless it searches by reference or metadata"
-    if operation not in _USED:
+    if uses is None:
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
         request = _batch_of(request.encoded)
-    foreign = next((name for name in _USED[operation](request) if not is_theirs(name, prefix)), None)
+    foreign = next((name for name in uses(request) if not is_theirs(name, prefix)), None)
     if foreign is not None:
         used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
         return f"{operation.name} {used}"

@@ -7,11 +7,12 @@ commands are decoded and applied in replica/machine.py.
 
 import re
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from raftpay.errors import ProtocolError, TooLargeError
+from raftpay.ledger.ledger import version_of
 from raftpay.ledger.logged import HAS_METADATA, encode_events, scan_transactions, scan_transfers
 from raftpay.ledger.metadata import is_metadata
 from raftpay.ledger.types import (
@@ -22,18 +23,13 @@ from raftpay.ledger.types import (
     CURRENCY_LENGTH_MAX,
     ID_LENGTH_MAX,
     REFERENCE_LENGTH_MAX,
-    SETTINGS_VERSION,
     Account,
-    Act,
     Condition,
-    Operate,
-    SetSetting,
+    Request,
     Transaction,
     Transfer,
     TransferFlag,
-    UpdateAccount,
 )
-from raftpay.operations import Operation, Operations
 
 # Events that are no longer than this on average are not examined further: their texts can do no harm.
 _SHORT_EVENT_BYTES: Final = 256
@@ -152,14 +148,6 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
     return _checked(b"\x92\x06" + events, weight, "transactions")
 
 
-# Any: each row has types of its own.
-EVENT_CHECKS: Final[dict[Operation[Any, Any], Callable[[Buffer], CheckedRequest]]] = {
-    Operations.create_accounts: check_create_accounts,
-    Operations.create_transfers: check_create_transfers,
-    Operations.create_transactions: check_create_transactions,
-}
-
-
 def _flags_of(events: Sequence[Account | Transfer]) -> int:
     """Those that need version 4."""
     has_metadata = any(event.metadata for event in events)
@@ -170,14 +158,9 @@ def _feature(flags: int) -> str:
     return "metadata" if flags & HAS_METADATA else "the flag MAKER_ONLY" if flags & _MAKER_ONLY else ""
 
 
-def check_act(act: Operate | UpdateAccount | Act) -> CheckedRequest:
-    """Encode an act for the log."""
-    return _checked(_encoder.encode(act), 1, "metadata" if isinstance(act, UpdateAccount) else "")
-
-
-def check_setting(change: SetSetting | Act, feature: str) -> CheckedRequest:
-    """Encode the change of a setting for the log, alone or in an act. feature: as in CheckedRequest."""
-    return msgspec.structs.replace(_checked(_encoder.encode(change), 1, feature), version=SETTINGS_VERSION)
+def check_act(act: Request, feature: str = "") -> CheckedRequest:
+    """Encode a request that is no batch for the log. feature: as in CheckedRequest."""
+    return msgspec.structs.replace(_checked(_encoder.encode(act), 1, feature), version=version_of(act))
 
 
 def _cut(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:

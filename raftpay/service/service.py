@@ -1,4 +1,4 @@
-"""Carries out each row of the table of operations.
+"""Carries out each row of the table of operations, as its entry in ENTRIES says.
 
 Fronts deliver the calls with their requests decoded. Payments go to group commit, queries to the ledger in turn, and
 what controllers and admins do to acts.py.
@@ -6,17 +6,22 @@ what controllers and admins do to acts.py.
 
 from collections.abc import Callable, Generator, Iterator
 from functools import partial
+from operator import attrgetter
 from time import gmtime, strftime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+from msgspec import Struct
+
+from raftpay import operations
 from raftpay.config import ClusterConfig
 from raftpay.errors import ClosedBooksError, NotCommitted, NotLeaderError, ProtocolError, Rejected
 from raftpay.indicators import Samples
-from raftpay.ledger import ChangePage
-from raftpay.operations import DigestAt, Lookup, OfTransfers, Operation, Operations, Question, Read, Request, Token
+from raftpay.ledger import ID_LENGTH_MAX, ChangePage, Ledger, UpdateAccount
+from raftpay.ledger.slices import Slices
+from raftpay.operations import Kind, Lookup, OfTransfers, Operation, Operations, Question, Read, Request
 from raftpay.replica.replica import Replica
+from raftpay.service import own_accounts, requests
 from raftpay.service.acts import Acts
-from raftpay.service.answers import ANSWERS, Answer, Setting
 from raftpay.service.callers import STRANGER, TAKEN_BACK, bearer, current
 from raftpay.service.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, Refusals
 from raftpay.service.cursors import read_cursor, with_lineage
@@ -24,20 +29,39 @@ from raftpay.service.group_commit import GroupCommit
 from raftpay.service.limited_writes import LimitedWrites
 from raftpay.service.openings import Openings
 from raftpay.service.overview import Overview
-from raftpay.service.own_accounts import complaint_about, only_theirs, refusal
+from raftpay.service.own_accounts import Uses, complaint_about, only_theirs, refusal
 from raftpay.service.protection import Protection
 from raftpay.service.reads import LinearizableReads
-from raftpay.service.tails import Tails, timeline_of
+from raftpay.service.tails import Tails, changes_after, timeline_of
 
-# Only the leader takes these.
-_LEADERS: Final = {
-    Operations.create_accounts,
-    Operations.create_transfers,
-    Operations.create_transactions,
-    Operations.update_account,
-    Operations.operate,
-    Operations.add_access,
-}
+
+class Setting(Struct, frozen=True):
+    """index: of the last entry applied. timeline: see tails.py. name, prefix: of the caller; "" for all accounts."""
+
+    index: int
+    timeline: str = ""
+    name: str = ""
+    prefix: str = ""
+
+
+# Returns the reply, or the slices that compute it. Pure: the simulator repeats it. Any: the request type of the row.
+Answer = Callable[[Ledger, Setting, Any], object]
+
+
+class Entry(NamedTuple):
+    """How the service carries out a row.
+
+    uses: the accounts that must be a limited caller's own.
+    answer: of a query on the ledger. check: of a batch, whose bytes go into the log as they came.
+    is_guarded: a Write needs the leader of an open ledger, of the lineage that its client knows. Only what must work
+        on a closed ledger says False.
+    """
+
+    handle: Callable[["Service", Call, Any], None]  # Any: as above
+    uses: Uses
+    answer: Answer | None = None
+    check: Callable[[memoryview], requests.CheckedRequest] | None = None
+    is_guarded: bool = True
 
 
 class Service:
@@ -50,26 +74,11 @@ class Service:
         self._refusals = Refusals(name, self.overview.client_address, lambda: raft.waits_for)
         self.group_commit = GroupCommit(config, replica, self._refusals, protection.fence)
         self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run)
-        self.tails = Tails(replica, config.limits, partial(self._question, ANSWERS[Operations.changes]))
+        self.tails = Tails(replica, config.limits, partial(self._question, _changes))
         self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals, protection=protection)
         self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])
-        writes = LimitedWrites(config, replica, self.group_commit, self.reads)
-        # Any: each handler takes the request type of its row.
-        self._handlers: dict[Operation[Any, Any], Callable[[Call, Any], None]] = {
-            # Their requests arrive checked, in the byte format of the log.
-            Operations.create_accounts: writes.create_accounts,
-            Operations.create_transfers: writes.create_transfers,
-            Operations.create_transactions: writes.create_transactions,
-            **{operation: partial(self._question, answer) for operation, answer in ANSWERS.items()},
-            Operations.changes: self.tails.submit,
-            Operations.state_digest: self._state_digest,
-            Operations.status: lambda call, _: call.answer(self.overview.status(self.group_commit.refusal)),
-            Operations.indicators: lambda call, asked: call.answer(self.samples(asked.after_s)),
-            Operations.members: lambda call, _: call.answer(self.overview.members()),
-            Operations.log_in: self._log_in,
-            **Acts(config, replica, self.group_commit, self._refusals).handlers,
-            **self.openings.handlers,
-        }
+        self.writes = LimitedWrites(config, replica, self.group_commit, self.reads)
+        self.acts = Acts(config, replica, self.group_commit, self._refusals)
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
         """Start a request. Its call is answered or refused, now or later.
@@ -77,7 +86,7 @@ class Service:
         read: returns the decoded request; may raise ProtocolError. Called last, so that a follower does not decode a
             batch that it cannot accept.
         """
-        access = self._ledger.access
+        access, entry = self._ledger.access, ENTRIES[operation]
         caller = current(call.caller, access) if access else call.caller
         if operation not in caller.operations:
             role = f"may not call {operation.name}: that requires the role {operation.role.value}"
@@ -85,16 +94,16 @@ class Service:
             call.refuse(code, f"{caller.name} {role if caller.operations else TAKEN_BACK}")
             return
         try:
-            if operation in _LEADERS:
+            if operation.kind is not Kind.QUESTION and entry.is_guarded:
                 self.group_commit.check_writable()
                 if call.outlet.lineage not in (None, self._machine.epoch.lineage):
                     call.refuse(RESTORED, self._loss(call.outlet.lineage))
                     return
             request = read()
-            if caller.accounts and (complaint := complaint_about(operation, request, caller.accounts)):
+            if caller.accounts and (complaint := complaint_about(operation, entry.uses, request, caller.accounts)):
                 call.refuse(FORBIDDEN, refusal(caller.name, caller.accounts, complaint))
                 return
-            self._handlers[operation](call, request)
+            entry.handle(self, call, request)
         except (ProtocolError, NotLeaderError, ClosedBooksError) as error:
             self._refusals.refuse(call, error)
 
@@ -111,7 +120,7 @@ class Service:
             lost = f"the ledger was restored as of {at}: payments acknowledged after that may be missing"
         return f"{lost}, and sending one again would pay it again. Nothing was written"
 
-    def _log_in(self, call: Call, asked: Token) -> None:
+    def _log_in(self, call: Call, asked: operations.Token) -> None:
         caller = bearer(asked.token, self._ledger.access)
         if caller is not None:
             call.outlet.identify(caller)
@@ -120,6 +129,10 @@ class Service:
             call.refuse(BAD_TOKEN, "the token is unknown, or was revoked: ask an admin for another one")
         else:
             call.refuse(UNAVAILABLE, "this node does not know the token, perhaps not yet; ask another one")
+
+    def _update_account(self, call: Call, asked: operations.AccountUpdate) -> None:
+        update = UpdateAccount(asked.account_id[: ID_LENGTH_MAX + 1], asked.metadata, call.caller.recorded_name)
+        self.group_commit.submit(call, requests.check_act(update, "metadata"), is_single=True)
 
     # ---- queries ----------------------------------------------------------------------------------------------------
 
@@ -181,13 +194,92 @@ class Service:
             size_bytes_max = None if isinstance(reply, ChangePage) else self._config.limits.message_bytes_max
             call.answer(with_lineage(reply, lineage), size_bytes_max=size_bytes_max)
 
-    def _state_digest(self, call: Call, asked: DigestAt) -> None:
+    def _state_digest(self, call: Call, asked: operations.DigestAt) -> None:
         applied = self._raft.applied_index
         if asked.index is not None and applied < asked.index:
             call.refuse(UNAVAILABLE, f"this node has applied {applied}, not yet {asked.index}; ask again")
         else:
-            self._question(ANSWERS[Operations.state_digest], call, asked)
+            self._question(_digest, call, asked)
 
 
 def _read_of(asked: Request) -> Read:
     return asked.read if isinstance(asked, Question) else "local"
+
+
+def _changes(ledger: Ledger, at: Setting, asked: operations.ChangesAfter) -> Slices[ChangePage]:
+    return changes_after(ledger, asked, at.timeline, at.prefix)
+
+
+def _digest(ledger: Ledger, at: Setting, _: object) -> Slices[operations.StateDigest]:
+    return operations.StateDigest(at.index, (yield from ledger.state_digest_in_slices()))
+
+
+def _trial_balance(ledger: Ledger, at: Setting, _: object) -> object:
+    return {"index": at.index, "totals": [line.in_decimal() for line in ledger.trial_balance()]}
+
+
+def _access_list(ledger: Ledger, at: Setting, _: object) -> list[operations.AccessInfo]:
+    return [
+        operations.AccessInfo(one.name, one.role, one.accounts if one.role else "") for one in ledger.access.values()
+    ]
+
+
+def _query(answer: Answer, uses: Uses) -> Entry:
+    return Entry(lambda service, call, asked: service._question(answer, call, asked), uses, answer)
+
+
+def _in(*fields: str) -> Uses:
+    return lambda asked: [attrgetter(field)(asked) for field in fields]
+
+
+# _NONE also where the answer leaves out what is not the caller's.
+_ALL, _NONE, _NAMED, _QUERIED = None, _in(), _in("account_id"), _in("query.account_id")
+
+ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types of its own
+    Operations.create_accounts: Entry(
+        lambda s, *a: s.writes.create_accounts(*a), own_accounts.used_by_accounts, check=requests.check_create_accounts
+    ),
+    Operations.create_transfers: Entry(
+        lambda s, *a: s.writes.create_transfers(*a),
+        lambda asked: own_accounts.used_by_transfers(asked.events),
+        check=requests.check_create_transfers,
+    ),
+    Operations.create_transactions: Entry(
+        lambda s, *a: s.writes.create_transactions(*a),
+        own_accounts.used_by_transactions,
+        check=requests.check_create_transactions,
+    ),
+    Operations.update_account: Entry(Service._update_account, _NAMED),
+    Operations.operate: Entry(lambda s, *a: s.acts.operate(*a), _NAMED),
+    Operations.lookup_accounts: _query(lambda ledger, _, q: ledger.lookup_accounts(q.ids), lambda asked: asked.ids),
+    Operations.lookup_transfers: _query(lambda ledger, _, q: ledger.queries.lookup_transfers(q.ids), _NONE),
+    Operations.lookup_transactions: _query(
+        lambda ledger, at, q: ledger.queries.lookup_transactions(q.ids, at.prefix), _NONE
+    ),
+    Operations.lookup_refusals: _query(
+        lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None), _NONE
+    ),
+    Operations.account_transfers: _query(lambda ledger, _, q: ledger.queries.account_transfers(q.query), _QUERIED),
+    Operations.account_balances: _query(lambda ledger, _, q: ledger.queries.account_balances(q.query), _QUERIED),
+    Operations.balance_at: _query(lambda ledger, _, q: ledger.queries.balance_at(q.account_id, q.time), _NAMED),
+    Operations.query_transfers: _query(lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), _NONE),
+    Operations.list_accounts: _query(lambda ledger, _, q: ledger.queries.list_accounts(q.query), _in("query.prefix")),
+    Operations.changes: Entry(lambda s, *a: s.tails.submit(*a), _NONE, _changes),
+    Operations.trial_balance: _query(_trial_balance, _ALL),
+    Operations.state_digest: Entry(Service._state_digest, _NONE),
+    Operations.status: Entry(lambda s, call, _: call.answer(s.overview.status(s.group_commit.refusal)), _NONE),
+    Operations.indicators: Entry(lambda s, call, asked: call.answer(s.samples(asked.after_s)), _NONE),
+    Operations.members: Entry(lambda s, call, _: call.answer(s.overview.members()), _NONE),
+    Operations.found: Entry(lambda s, *a: s.acts.found(*a), _ALL, is_guarded=False),
+    Operations.opening: Entry(lambda s, *a: s.openings.opening(*a), _ALL),
+    Operations.open_books: Entry(lambda s, *a: s.openings.open_books(*a), _ALL, is_guarded=False),
+    Operations.take_over: Entry(lambda s, *a: s.openings.take_over(*a), _ALL, is_guarded=False),
+    Operations.add_member: Entry(lambda s, *a: s.acts.add_member(*a), _ALL, is_guarded=False),
+    Operations.remove_member: Entry(lambda s, *a: s.acts.remove_member(*a), _ALL, is_guarded=False),
+    Operations.hand_over: Entry(lambda s, *a: s.acts.hand_over(*a), _ALL, is_guarded=False),
+    Operations.log_in: Entry(Service._log_in, _NONE),
+    Operations.greet: Entry(lambda s, *a: s.openings.greet(*a), _NONE),
+    Operations.list_access: _query(_access_list, _ALL),
+    Operations.add_access: Entry(lambda s, *a: s.acts.add_access(*a), _ALL),
+    Operations.remove_access: Entry(lambda s, *a: s.acts.remove_access(*a), _ALL, is_guarded=False),
+}

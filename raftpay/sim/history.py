@@ -35,11 +35,11 @@ from raftpay.ledger.window import WindowSizes
 from raftpay.operations import Operation, Operations, Read
 from raftpay.raft.entries import REGULAR
 from raftpay.replica.epochs import Epoch, advance
-from raftpay.service.answers import ANSWERS, Setting
 from raftpay.service.calls import UNKNOWN as UNKNOWN_CODE
 from raftpay.service.calls import Call
 from raftpay.service.cursors import read_cursor, with_lineage
 from raftpay.service.requests import CheckedRequest
+from raftpay.service.service import ENTRIES, Setting
 from raftpay.sim.invariants import Committed
 from raftpay.sim.spanning import Spanning
 from raftpay.sim.trace import Trace
@@ -278,7 +278,9 @@ def _ask_again(ledger: Ledger, question: Question, lineage: int) -> bytes:
         # readers.py checks when that may change.
         page = Operations.changes.reply_decoder.decode(_decode_response(question.response).result)
         setting = Setting(question.index, timeline_in(page.cursor))
-    answer = ANSWERS[question.operation](ledger, setting, read_cursor(question.request, lineage))
+    ask = ENTRIES[question.operation].answer
+    assert ask is not None
+    answer = ask(ledger, setting, read_cursor(question.request, lineage))
     return msgspec.msgpack.encode(with_lineage(at_once(answer) if isinstance(answer, Generator) else answer, lineage))
 
 

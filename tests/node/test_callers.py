@@ -6,7 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from raftpay.errors import ProtocolError
 from raftpay.fronts.rpc_calls import RpcCall
 from raftpay.ledger import Access, Act, Command
-from raftpay.operations import OPERATIONS, Lookup, Operations, Role
+from raftpay.operations import OPERATIONS, Lookup, Operations, Role, Write
 from raftpay.service.callers import LOCAL, STRANGER, Caller, known_client
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_calls import Collected
@@ -131,5 +131,22 @@ def test_long_questions_wait_within_a_budget_and_short_ones_still_get_in(
             for outlet in (Collected(), Collected()):
                 assert [*map(is_taken, [longest] * 5 + [100])] == [True] * 4 + [False, True]
                 await until(lambda outlet=outlet: len(outlet.responses) == 6)
+
+    run_scenario(scenario)
+
+
+def test_every_write_of_a_client_that_knows_another_lineage_is_refused(run_cluster) -> None:
+    # These are needed before a restored ledger is opened.
+    exempt = {"found", "open_books", "take_over", "add_member", "remove_member", "hand_over", "remove_access"}
+
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            service = (await cluster.leader()).service
+            for name, operation in OPERATIONS.items():
+                if isinstance(operation, Write) and name not in exempt:
+                    outlet = Collected(LOCAL)
+                    outlet.lineage = 7
+                    service.begin(RpcCall(outlet, 1), operation, lambda: None)
+                    assert outlet.only().error.code == "restored", name
 
     run_scenario(scenario)

@@ -34,6 +34,7 @@ from raftpay.payments.earlier import Earlier
 from raftpay.payments.register import Register, Run, note
 from raftpay.service.own_accounts import complaint_about
 from raftpay.service.requests import check_create_transfers
+from raftpay.service.service import ENTRIES
 from raftpay_cli.root import run
 from tests.payments.dialects import workbook
 from tests.payments.scripted_node import Fate, ScriptedNode
@@ -749,7 +750,9 @@ def test_who_is_limited_to_some_accounts_can_take_no_id_that_pay_makes(office: O
 
     def is_allowed(id_: str) -> bool:
         request = check_create_transfers(msgpack.encode([Transfer(id_, "bob", "ann", 0)]))
-        return not complaint_about(Operations.create_transfers, request, "bob")
+        return not complaint_about(
+            Operations.create_transfers, ENTRIES[Operations.create_transfers].uses, request, "bob"
+        )
 
     assert [id_[:4] for id_ in ids if is_allowed(id_)] == ["fund", "w1", "w2"]
 

@@ -6,12 +6,18 @@ from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.operations import Operations
 from raftpay.service.own_accounts import complaint_about
 from raftpay.service.requests import check_create_accounts, check_create_transfers
+from raftpay.service.service import ENTRIES
 
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 
 
 def complaint_about_opening(*accounts: Account) -> str:
-    return complaint_about(Operations.create_accounts, check_create_accounts(encode(accounts)), "shop:")
+    return complaint_about(
+        Operations.create_accounts,
+        ENTRIES[Operations.create_accounts].uses,
+        check_create_accounts(encode(accounts)),
+        "shop:",
+    )
 
 
 def test_an_account_that_could_make_money_is_not_opened() -> None:
@@ -29,7 +35,12 @@ def test_an_account_that_could_make_money_is_not_opened() -> None:
 def test_no_transfer_closes_or_measures_the_account_of_somebody_else() -> None:
     def complaint_about_paying(flags: int) -> str:
         payment = Transfer("t", "shop:till", "bank:loan", 2**62, flags=flags)
-        return complaint_about(Operations.create_transfers, check_create_transfers(encode([payment])), "shop:")
+        return complaint_about(
+            Operations.create_transfers,
+            ENTRIES[Operations.create_transfers].uses,
+            check_create_transfers(encode([payment])),
+            "shop:",
+        )
 
     pending = TransferFlag.PENDING
     assert not complaint_about_paying(pending | TransferFlag.CLOSING_DEBIT | TransferFlag.BALANCING_DEBIT)
