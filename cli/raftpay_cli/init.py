@@ -1,24 +1,32 @@
 """`raftpay init`: the files of a new cluster on several machines."""
 
 import os
+import shlex
 from pathlib import Path
 
 import click
 from rich.text import Text
 
-from raftpay.ops.new_cluster import CLIENT_PORT, METRICS_PORT, PEER_PORT, make_cluster
+from raftpay.config import BackupConfig, load
+from raftpay.ops.new_cluster import CLIENT_PORT, IDENTITY_NAME, METRICS_PORT, PEER_PORT, inherit, make_cluster
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say
 from raftpay_cli.settings import Settings
 
+_FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
+
 
 @click.command(cls=Command)
-@click.option("--cluster", "cluster_id", required=True, metavar="ID", help="The permanent name of the cluster.")
+@click.option("--cluster", "cluster_id", metavar="ID", help="The permanent name of the cluster.")
+@click.option("--standby-of", type=_FILE, help="In place of --cluster: make a standby for the cluster of this file.")
+@click.option("--identity", type=_FILE, help="With --standby-of: the key file that reads an encrypted backup.")
 @click.option(
     "--node", "nodes", required=True, multiple=True, metavar="NAME=HOST", help="A node, and where it is reached."
 )
-@click.option("--folder", type=click.Path(path_type=Path, file_okay=False), help="A new folder.  [default: ./ID]")
+@click.option(
+    "--folder", type=click.Path(path_type=Path, file_okay=False), help="A new folder.  [default: ./ID, or ./ID-standby]"
+)
 @click.option("--peer-port", type=click.IntRange(1, 65_000), default=PEER_PORT, show_default=True)
 @click.option("--client-port", type=click.IntRange(1, 65_000), default=CLIENT_PORT, show_default=True)
 @click.option(
@@ -32,7 +40,9 @@ from raftpay_cli.settings import Settings
 def init(
     settings: Settings,
     *,
-    cluster_id: str,
+    cluster_id: str | None,
+    standby_of: Path | None,
+    identity: Path | None,
     nodes: tuple[str, ...],
     folder: Path | None,
     peer_port: int,
@@ -44,18 +54,36 @@ def init(
     HOST is a name, an IPv4 or an IPv6 address. A node given by name listens on IPv4: for IPv6, change `peer_listen` and
     `client_listen` to [::]. Copy each folder to its host, start the nodes, then run `raftpay found`.
 
+    A standby gets the first cluster's id, CAs, operator, backup and limits, so that every client can use it as it is.
+
     \b
     raftpay init --cluster pay --node n1=host1 --node n2=host2 --node n3=host3
+    raftpay init --standby-of pay/cluster.toml --node s1=far1 --node s2=far2 --node s3=far3
     """
+    first = None if standby_of is None else load(standby_of)
+    if first is not None:
+        if cluster_id not in (None, first.cluster_id):
+            raise click.UsageError(f"a standby has the id of its cluster, {first.cluster_id}: leave out --cluster")
+        cluster_id = first.cluster_id
+    elif identity is not None:
+        raise click.UsageError("--identity is for a standby: add --standby-of FILE")
+    elif cluster_id is None:
+        raise click.UsageError("give --cluster ID for a new cluster, or --standby-of FILE for a standby")
     hosts = {}
     for node in nodes:
         name, is_given, host = node.partition("=")
         if not is_given or not host or name in hosts:
             raise click.UsageError(f"--node {node}: expected NAME=HOST, such as n1=host1, each name once")
         hosts[name] = host
-    directory = Path(cluster_id) if folder is None else folder
+    directory = folder or Path(cluster_id if first is None else f"{cluster_id}-standby")
     made = make_cluster(
-        directory, cluster_id, hosts, peer_port=peer_port, client_port=client_port, metrics_port=metrics_port
+        directory,
+        cluster_id,
+        hosts,
+        peer_port=peer_port,
+        client_port=client_port,
+        metrics_port=metrics_port,
+        standby_of=None if first is None else inherit(first, identity),
     )
     settings.settle(f"made {directory}.")
     emit(
@@ -63,8 +91,21 @@ def init(
         is_json=settings.is_json,
         table=lambda: [Text(f"made {directory}, with a folder for each host: {', '.join(made)}")],
     )
+    if first is not None and first.backup is not None:
+        say(f"Fill its data directories, from here: {_restore_command(directory, first.backup)}")
+        say("Move each data-NAME into the folder NAME.")
     say("Copy each folder to its host, and start the node there:")
     for name in made:
         say(f"  on {hosts[name]}: raftpay node run --config {name}/cluster.toml --name {name}")
-    say(f"Then bootstrap the cluster, from here: raftpay found --config {os.path.relpath(directory / 'cluster.toml')}")
+    config = shlex.quote(os.path.relpath(directory / "cluster.toml"))
+    if first is None:
+        say(f"Then bootstrap the cluster, from here: raftpay found --config {config}")
+    else:
+        say(f"Do not bootstrap a standby. See that it follows: raftpay standby status --config {config}")
+        say("Give gateways, relays and other clients the addresses of both clusters.")
     return ExitCode.OK
+
+
+def _restore_command(directory: Path, backup: BackupConfig) -> str:
+    words = ["raftpay", "restore", "--config", os.path.relpath(directory / "cluster.toml"), "--from", backup.target]
+    return shlex.join([*words, "--identity", os.path.relpath(directory / IDENTITY_NAME)] if backup.key else words)

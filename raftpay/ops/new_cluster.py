@@ -6,7 +6,9 @@ Called by `raftpay init`. Nothing is started and nobody is asked; founding the c
 import ipaddress
 import json
 import shutil
+import tomllib
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -14,11 +16,85 @@ from raftpay.addresses import is_loopback
 from raftpay.config import ClusterConfig, parse
 from raftpay.errors import ConfigError
 from raftpay.ops.certificates import make_authorities, make_client_certificate, make_node_certificate
+from raftpay.recovery.keys import Keys
 from raftpay.wire.tls import CLIENTS_CA, NODES_CA
 
 PEER_PORT: Final = 7101
 CLIENT_PORT: Final = 7201
 METRICS_PORT: Final = 9701
+KEY_NAME: Final = "backup.key"
+IDENTITY_NAME: Final = "backup.identity"
+
+
+@dataclass(frozen=True, slots=True)
+class Inherited:
+    """What a standby takes from the cluster that it follows.
+
+    tls: the lines of its section [tls]. sections: the rest of its file, but for the nodes. addresses: those in use.
+    keys: the backup's key files by their new names. certificates: files of the folder tls, by their names in it.
+    """
+
+    tls: list[str]
+    sections: str
+    addresses: set[str]
+    keys: dict[str, Path]
+    certificates: dict[str, Path]
+
+
+def inherit(first: ClusterConfig, identity: Path | None) -> Inherited:
+    """identity: the key file that reads its backup. Raises ConfigError if no standby could follow it with these."""
+    if first.backup is None:
+        raise ConfigError(
+            f"{first.path} has no section [backup], and a standby follows the backup. Set that up first: see "
+            "docs/guides/backup.md"
+        )
+    keys = _backup_keys(first, identity)
+    document = tomllib.loads(first.path.read_text(encoding="utf-8-sig"))
+    document["standby"] = {"source": first.backup.target}
+    if keys:
+        document["backup"]["key"], document["standby"]["key"] = KEY_NAME, IDENTITY_NAME
+    sections = "".join(
+        f"\n[{name}]\n" + "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items())
+        for name, table in document.items()
+        if name not in ("cluster", "nodes", "tls")
+    )
+    tls = [] if first.tls is None else ["", "[tls]", f'client = "{first.tls.client}"']
+    addresses = {address for node in first.nodes.values() for address in (node.peer, node.client)}
+    return Inherited(tls, sections, addresses, keys, _certificates(first))
+
+
+def _backup_keys(first: ClusterConfig, identity: Path | None) -> dict[str, Path]:
+    assert first.backup is not None
+    if first.backup.key is None:
+        if identity is not None:
+            raise ConfigError(f"{first.path} has no key under [backup], so nothing is encrypted: leave out --identity")
+        return {}
+    if identity is None:
+        raise ConfigError(
+            f"the backup of {first.cluster_id} is encrypted, and a standby's nodes must read it. Add --identity "
+            f"{IDENTITY_NAME}: each of their folders gets a copy"
+        )
+    reads = Keys.load(identity)
+    if reads.identity is None or reads.signed_by != Keys.load(first.backup.key).signed_by:
+        raise ConfigError(
+            f"{identity} does not read what {first.backup.key} writes: expected the {IDENTITY_NAME} made with that key"
+        )
+    return {KEY_NAME: first.backup.key, IDENTITY_NAME: identity}
+
+
+def _certificates(first: ClusterConfig) -> dict[str, Path]:
+    """The CAs with their keys, because the standby must renew certificates when the first site is gone."""
+    if first.tls is None:
+        return {}
+    folder, stems = first.tls.folder, (NODES_CA, CLIENTS_CA, f"client-{first.tls.client}")
+    paths = [folder / f"{stem}.{kind}" for stem in stems for kind in ("crt", "key")]
+    if missing := [path.name for path in paths if not path.exists()]:
+        raise ConfigError(
+            f"{folder} lacks {', '.join(missing)}. A standby needs the same CAs, or clients could not use it: name the "
+            "cluster file in the folder that `raftpay init` made, not a host's copy"
+        )
+    # Without its recorded role, a client's renewed certificate would have every right.
+    return {str(path.relative_to(folder)): path for path in (*paths, *folder.glob("roles/*"))}
 
 
 def make_cluster(
@@ -29,20 +105,28 @@ def make_cluster(
     peer_port: int = PEER_PORT,
     client_port: int = CLIENT_PORT,
     metrics_port: int = 0,
+    standby_of: Inherited | None = None,
 ) -> dict[str, Path]:
     """Make a new cluster's files in a new folder; returns what is to be copied to the host of each node.
 
     hosts: by node, the name or address under which clients and the other nodes reach it. Several nodes on one host get
     the next ports. metrics_port: 0 for none. Raises ConfigError where they make no cluster, or the folder exists.
     """
-    text = _render(cluster_id, hosts, peer_port, client_port, metrics_port)
+    inherited = standby_of or Inherited(["", "[tls]"], "", set(), {}, {})
+    text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.tls) + inherited.sections
     config = parse(text, folder / "cluster.toml")
+    for node in config.nodes.values():
+        if taken := inherited.addresses & {node.peer, node.client}:
+            raise ConfigError(
+                f"--node {node.name}: the first cluster uses {min(taken)}. Name other hosts, or set --peer-port, "
+                "--client-port and --metrics-port"
+            )
     try:
         folder.mkdir(parents=True)
     except OSError as error:
         raise ConfigError(f"{folder} cannot be made: {error.strerror}. Name another folder with --folder") from error
     try:
-        return _fill(config, text)
+        return _fill(config, text, inherited)
     except BaseException as error:
         shutil.rmtree(folder, ignore_errors=True)
         if isinstance(error, OSError):
@@ -50,32 +134,43 @@ def make_cluster(
         raise
 
 
-def _fill(config: ClusterConfig, text: str) -> dict[str, Path]:
+def _fill(config: ClusterConfig, text: str, inherited: Inherited) -> dict[str, Path]:
     config.path.write_text(text, encoding="utf-8")
-    assert config.tls is not None
-    make_authorities(config.cluster_id, config.tls.folder)
-    make_client_certificate(config.cluster_id, config.tls.folder, config.tls.client)
-    return {name: _make_host(config, config.tls.folder, name) for name in config.nodes}
+    _copy(inherited.keys, config.path.parent)
+    _copy(inherited.certificates, config.path.parent / "tls")
+    if config.tls is not None and not inherited.certificates:
+        make_authorities(config.cluster_id, config.tls.folder)
+        make_client_certificate(config.cluster_id, config.tls.folder, config.tls.client)
+    return {name: _make_host(config, name, inherited.keys) for name in config.nodes}
 
 
-def _make_host(config: ClusterConfig, certificates: Path, name: str) -> Path:
-    """What one host needs, and no more: no key but its own."""
+def _make_host(config: ClusterConfig, name: str, backup_keys: Mapping[str, Path]) -> Path:
+    """What one host needs, and no more: no certificate's key but its own."""
     host = config.path.parent / name
-    (host / "tls").mkdir(mode=0o700, parents=True)
-    shutil.copy(config.path, host)
-    own = make_node_certificate(config.cluster_id, certificates, name)
-    for path in [*own, *(certificates / f"{authority}.crt" for authority in (NODES_CA, CLIENTS_CA))]:
-        shutil.copy(path, host / "tls")
+    host.mkdir(exist_ok=True)
+    _copy({config.path.name: config.path, **backup_keys}, host)
+    if config.tls is not None:
+        own = make_node_certificate(config.cluster_id, config.tls.folder, name)
+        authorities = [config.tls.folder / f"{authority}.crt" for authority in (NODES_CA, CLIENTS_CA)]
+        _copy({path.name: path for path in (*own, *authorities)}, host / "tls")
     return host
 
 
-def _render(cluster_id: str, hosts: Mapping[str, str], peer_port: int, client_port: int, metrics_port: int) -> str:
+def _copy(files: Mapping[str, Path], folder: Path) -> None:
+    """With their permissions; a key is never readable by others in between."""
+    for name, source in files.items():
+        (folder / name).parent.mkdir(mode=0o700, exist_ok=True)
+        (folder / name).touch(mode=0o600)
+        shutil.copy(source, folder / name)
+
+
+def _render(cluster_id: str, hosts: Mapping[str, str], ports: tuple[int, int, int], tls: list[str]) -> str:
+    peer_port, client_port, metrics_port = ports
     lines = [
         "# Made by `raftpay init`, the same on every host. cluster.example.toml explains all other keys.",
         "[cluster]",
         f"id = {json.dumps(cluster_id)}",
-        "",
-        "[tls]",
+        *tls,
     ]
     on_host: dict[str, int] = {}
     for name, given in hosts.items():
