@@ -74,12 +74,18 @@ def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> i
     ):
         say("This cluster has taken over already; nothing was changed.")
         return ExitCode.DONE_BEFORE
-    say(_consequence(before, accepts_loss=accepts_loss))
+    is_recovered = accepts_loss and _is_recovered(settings, before)
+    if not is_recovered:
+        say(_consequence(before, accepts_loss=accepts_loss))
     if not is_decided and not is_wanted("Go on?"):
         say("Nothing was changed.")
         return ExitCode.NOT_COMMITTED
     with open_client(settings) as client:
-        client.take_over(accepts_loss=accepts_loss, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
+        deadline_s = max(settings.deadline_s, DEADLINE_S_MIN)
+        if is_recovered:
+            client.open_books(replaces=before.epoch.origin_id, deadline_s=deadline_s)
+        else:
+            client.take_over(accepts_loss=accepts_loss, deadline_s=deadline_s)
         settings.settle("This cluster has taken over.")
         # The leader's: other nodes may not know it yet.
         epoch = client.opening().epoch
@@ -92,6 +98,13 @@ def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> i
             "Once a disk of the other cluster can be read, `raftpay reconcile` says which."
         )
     return ExitCode.OK
+
+
+def _is_recovered(settings: Settings, leader: NodeStatus) -> bool:
+    """Whether `raftpay recover` has filled the nodes of a standby's file. They follow nobody, but may be promoted."""
+    epoch = leader.epoch
+    is_unopened = not (epoch.is_open or epoch.is_copy or epoch.is_ended)
+    return is_unopened and leader.following is None and bool(settings.cluster_id() and settings.cluster().standby)
 
 
 def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:

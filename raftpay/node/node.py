@@ -9,7 +9,7 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftpay import native
@@ -29,6 +29,7 @@ from raftpay.service.protection import Protection
 from raftpay.service.service import Service
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
+from raftpay.storage.restore_point import may_follow
 from raftpay.wire.tls import NodeTls
 
 # Imported only where they are configured: their libraries take time and memory.
@@ -106,6 +107,8 @@ class Node:
         with ExitStack() as opened:
             directory = DataDirectory.open(node_config.data, cluster_id=config.cluster_id, node_name=name)
             opened.callback(directory.close)
+            if not may_follow(directory.disk):
+                config = replace(config, standby=None)
             replica = Replica.open(directory.disk, _replica_options(config, sizes))
             opened.callback(replica.close)
             replica.join(options, RaftParts(clock_ns=clock_ns))

@@ -157,7 +157,7 @@ def carry_out(plan: Plan, config: ClusterConfig, now_ns: int, *, sizes: WindowSi
 
     Raises Rejected if the disks are not as the plan has seen them; otherwise like `begin_with`.
     """
-    return begin_with(plan.found.cluster_id, _planned_books(plan, sizes), config, now_ns)
+    return begin_with(plan.found.cluster_id, _planned_books(plan, sizes), config, now_ns, is_recovered=True)
 
 
 @contextmanager

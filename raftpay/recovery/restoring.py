@@ -23,7 +23,7 @@ from raftpay.storage.files import finish
 from raftpay.storage.hard_state import HardStateFile, draw_incarnation
 from raftpay.storage.origin_nodes import save_origin_nodes
 from raftpay.storage.records import cluster_hash
-from raftpay.storage.restore_point import save_restore_point
+from raftpay.storage.restore_point import save_recovered, save_restore_point
 from raftpay.storage.snapshots import SnapshotHeader, Written
 
 
@@ -82,11 +82,13 @@ def begin_with(
     *,
     is_copy: bool = False,
     point: str = "",
+    is_recovered: bool = False,
 ) -> Restored:
     """Fill the data directories of all nodes of the cluster file, which must be empty.
 
     rebuilding: gives the books, once it is known that there is room for them.
     point: the option that chose an earlier point, for `raftpay reconcile`; "" for none.
+    is_recovered: the books are from surviving disks. They make no standby, whatever the file says.
     Raises DataDirectoryError if a directory is not empty; Rejected if the books are another cluster's.
     """
     if config.cluster_id != cluster_id:
@@ -111,10 +113,12 @@ def begin_with(
             for node in config.nodes.values()
         }
         disks = {name: directory.disk for name, directory in directories.items()}
-        fill(disks, members, books, is_standby=config.standby is not None, is_copy=is_copy)
+        fill(disks, members, books, is_standby=config.standby is not None and not is_recovered, is_copy=is_copy)
         for name, directory in directories.items():
             if point:
                 save_restore_point(directory.disk, point)
+            if is_recovered:
+                save_recovered(directory.disk)
             if books.members:
                 save_origin_nodes(
                     directory.disk, {name: old.peer for name, old in decode_members(books.members).items()}

@@ -1,7 +1,8 @@
-"""The note that a point-in-time restore leaves in each data directory: where the operator told it to stop.
+"""The notes that a point-in-time restore or `raftpay recover` leaves in each data directory.
 
-`raftpay reconcile` learns from it that later payments were left out on purpose. It is not replicated, because nodes of
-all releases must agree on the replicated state. A node that is rebuilt from its peers has no note.
+`raftpay reconcile` learns from the first that later payments were left out on purpose, and a node from either that it
+is no standby. They are not replicated, because nodes of all releases must agree on the replicated state. A node that is
+rebuilt from its peers has no note.
 """
 
 from typing import Final
@@ -10,11 +11,21 @@ from raftpay.storage.disk import Disk
 from raftpay.storage.files import read_whole, save_durably
 
 _NAME: Final = "restored-to"
+_RECOVERED: Final = "recovered"
 
 
 def save_restore_point(disk: Disk, point: str) -> None:
     """point: the option as it was given, such as "--before ID"."""
     save_durably(disk, _NAME, f"{point}\n".encode())
+
+
+def save_recovered(disk: Disk) -> None:
+    save_durably(disk, _RECOVERED, b"from the disks of a cluster that lost its quorum\n")
+
+
+def may_follow(disk: Disk) -> bool:
+    """False if the operator chose where this ledger ends. A cluster that was a standby once still has [standby]."""
+    return not disk.exists(_NAME) and not disk.exists(_RECOVERED)
 
 
 def read_restore_point(disk: Disk) -> str:

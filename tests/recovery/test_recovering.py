@@ -63,7 +63,9 @@ def test_all_that_was_certainly_acknowledged_is_in_the_new_books(tmp_path: Path,
         old_address, cluster_id = old.config.node(left).client, old.config.cluster_id
     config, plan = tmp_path / "new" / "cluster.toml", tmp_path / "plan.json"
     config.parent.mkdir()
-    config.write_text(render_local(cluster_id=cluster_id, ports=free_pairs(3)) + QUICK)
+    # As in the file of a cluster that began as a standby.
+    leftover = f'[standby]\nsource = "{tmp_path.as_uri()}"\n'
+    config.write_text(render_local(cluster_id=cluster_id, ports=free_pairs(3)) + QUICK + leftover)
 
     with_majority = raftpay("recover", "plan", *map(str, directories.values()), "--out", str(plan))
     for name in directories.keys() - {left}:
@@ -79,20 +81,22 @@ def test_all_that_was_certainly_acknowledged_is_in_the_new_books(tmp_path: Path,
     assert (while_one_answers.exit_code, "still running" in while_one_answers.stderr) == (ExitCode.USAGE, True)
     assert (planned.exit_code, applied.exit_code) == (ExitCode.OK, ExitCode.OK), planned.output + applied.output
     assert content(directories[left]) == before
-    check(config.parent, json.loads(planned.stdout), payers)
+    check(
+        config.parent, json.loads(planned.stdout), payers, "standby promote --accept-loss" if is_stale else "open --yes"
+    )
 
 
 def content(path: Path) -> dict[str, bytes]:
     return {str(file): file.read_bytes() for file in path.rglob("*") if file.is_file()}
 
 
-def check(directory: Path, plan: dict[str, Any], payers: Payers) -> None:  # Any: what json carries
+def check(directory: Path, plan: dict[str, Any], payers: Payers, opening: str) -> None:  # Any: what json carries
     """Compare the new books with what clients were told."""
     told = {payers.transfer(number).id: payers.acknowledged_at(number) or 0 for number in payers.acknowledged()}
     debit, credit, *_ = payers.accounts
     with LocalCluster(directory) as new:
         new.wait_ready()
-        assert raftpay("open", "--yes", "--config", str(new.config_path)).exit_code == ExitCode.OK
+        assert raftpay(*opening.split(), "--config", str(new.config_path)).exit_code == ExitCode.OK
         status = new.wait_answer(new.wait_leader())
         assert (status.epoch.number, status.epoch.time) == (2, plan["complete_until"])
         with Client(new.addresses) as client:
