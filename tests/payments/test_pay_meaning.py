@@ -811,3 +811,12 @@ def test_a_transfer_that_meets_a_restored_ledger_is_not_called_refused(office: O
         assert office.run([*words, *more]) == code
         assert "do not pay out again" in office.said
         assert "Run the same command again with --id" in office.said
+
+
+def test_number_cells_are_paid_as_text(office: Office) -> None:
+    head = [*HEADER.strip().split(","), "id", "metadata.order"]
+    office.path.write_bytes(workbook([head, ["firm", "ann", 100.25, "EUR", 4711, 17, 5]]))
+
+    assert office.pay() == 0
+    (paid,) = office.node.ledger.lookup_transfers(["17"])
+    assert (paid.amount, paid.reference, paid.metadata) == (10025, "4711", {"order": "5"})

@@ -115,6 +115,9 @@ class Table(Source):
                 if problem or len(cells) != width or nameless:
                     cells = self._fitted(cells, problem, nameless)
                 fields = {name: cells[place] for name, place in places}
+                if not self._text:
+                    # Only for an amount does it matter that its cell is a Number, which cannot be sent.
+                    fields = {name: cell if name == amount else str(cell) for name, cell in fields.items()}
                 if _SUSPECT("".join(cells)):
                     self._undress(fields, cells)
                 # The documented form, in a currency with cents, is by far the most frequent.
