@@ -446,6 +446,9 @@ class _Payments:
             content += msgspec.msgpack.encode(payment.id)
         else:
             self._marks.see(content)
+            if payment.reference.startswith("0"):
+                # As a spreadsheet will save it.
+                self._marks.see(content_of(msgspec.structs.replace(payment, reference=payment.reference.lstrip("0"))))
         if payment.metadata:
             content += msgspec.msgpack.encode(payment.metadata, order="sorted")
         self._fingerprint.see(line + self._source.shift, content)

@@ -820,3 +820,11 @@ def test_number_cells_are_paid_as_text(office: Office) -> None:
     assert office.pay() == 0
     (paid,) = office.node.ledger.lookup_transfers(["17"])
     assert (paid.amount, paid.reference, paid.metadata) == (10025, "4711", {"order": "5"})
+
+
+def test_a_copy_whose_references_have_lost_their_zeros_is_known(office: Office) -> None:
+    office.pay(HEADER + "firm,ann,100.00,EUR,004711\n")
+    office.path = office.path.with_name("copy.csv")
+
+    assert office.pay(HEADER + "firm,ann,100,EUR,4711\n") == 2
+    assert office.has("ann") == [100]
