@@ -1,37 +1,30 @@
 """`raftpay account …`: open accounts, look at them, and the operator's actions on them."""
 
 from collections.abc import Iterator
-from typing import Final
+from typing import Any, Final
 
 import click
-from msgspec import structs
 from rich.table import Table
 from rich.text import Text
 
 from raftpay import money
+from raftpay.app.requests import account_of
+from raftpay.app.views import names_of
 from raftpay.client import Outcome
 from raftpay.ledger import OperatorResult
 from raftpay.ledger.records import AccountRecord, AccountsQuery
-from raftpay.ledger.types import Account, AccountFlag, OperatorAction
-from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency, typed_currency
+from raftpay.ledger.types import AccountFlag, OperatorAction
+from raftpay_cli.amounts import MINOR_HELP, parse_for, show, typed_currency
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import (
-    balance,
-    collect,
-    flag_names,
-    not_found,
-    open_client,
-    record_value,
-    result_value,
-    tell_refusal,
-)
+from raftpay_cli.ledger import collect, not_found, open_client, record_value, result_value, tell_refusal
 from raftpay_cli.metadata import TO_SEARCH, metadata_option, words_of
 from raftpay_cli.output import emit, facts, moment, say, table, word
 from raftpay_cli.pay import load
 from raftpay_cli.settings import Settings
 
 LIST_LIMIT: Final = 100
+_FLAGS: Final = {"no_overdraft": "debits_must_not_exceed_credits", "no_surplus": "credits_must_not_exceed_debits"}
 
 
 @click.group(cls=Group)
@@ -56,19 +49,8 @@ account.add_command(load)
     "--own-currency", is_flag=True, help="CURRENCY is your own unit, not an ISO 4217 code, counted in whole numbers."
 )
 @pass_settings
-def create(
-    settings: Settings,
-    account_id: str,
-    currency: str,
-    code: int,
-    reference: str,
-    metadata: dict[str, str],
-    no_overdraft: bool,
-    overdraft_limit: str | None,
-    no_surplus: bool,
-    minor: bool,
-    own_currency: bool,
-) -> int:
+# Any: what click hands over.
+def create(settings: Settings, /, account_id: str, currency: str, minor: bool, own_currency: bool, **given: Any) -> int:
     """Open the account ID in CURRENCY. Repeating it is harmless: the answer is then "exists".
 
     \b
@@ -79,21 +61,10 @@ def create(
     """
     if not own_currency:
         money.check_listed(currency, otherwise="If it is your own unit, counted in whole numbers: --own-currency")
-    flags = AccountFlag(0)
-    if no_overdraft or overdraft_limit is not None:
-        flags |= AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-    if no_surplus:
-        flags |= AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
-    limit = 0 if overdraft_limit is None else _limit(overdraft_limit, currency, is_minor=minor)
-    event = Account(
-        account_id,
-        currency,
-        code=code,
-        flags=int(flags),
-        reference=reference,
-        overdraft_limit=limit,
-        metadata=metadata or None,
-    )
+    if given["overdraft_limit"] is not None:
+        given["overdraft_limit"] = parse_for(account_id, currency, given["overdraft_limit"], is_minor=minor)
+    flags = [flag for option, flag in _FLAGS.items() if given[option]]
+    event = account_of({**given, "id": account_id, "currency": currency, "flags": flags})
     with open_client(settings, follows_switch=True) as client:
         outcome = client.create_accounts([event])[0]
         if outcome.is_ok:
@@ -127,22 +98,11 @@ def show_account(settings: Settings, account_id: str) -> int:
 @metadata_option(TO_SEARCH)
 @click.option("--limit", type=click.IntRange(1), default=LIST_LIMIT, show_default=True, help="Show at most this many.")
 @pass_settings
-def list_accounts(
-    settings: Settings,
-    prefix: str,
-    currency: str | None,
-    status: str | None,
-    reference: str | None,
-    metadata: dict[str, str],
-    limit: int,
-) -> int:
+# Any: what click hands over.
+def list_accounts(settings: Settings, /, metadata: dict[str, str], limit: int, **filters: Any) -> int:
     """List accounts in order of creation."""
-    query = AccountsQuery(prefix=prefix, currency=currency, status=status)  # type: ignore[arg-type]  # a Choice of these
-    query = structs.replace(query, reference=reference, metadata=metadata or None)
     with open_client(settings, follows_switch=True) as client:
-        records, has_more = collect(
-            lambda wanted, cursor: client.list_accounts(structs.replace(query, limit=wanted, cursor=cursor)), limit
-        )
+        records, has_more = collect(client.iter_accounts, AccountsQuery(metadata=metadata or None, **filters), limit)
     value = {"accounts": [record_value(record) for record in records], "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_table(records)])
     if has_more:
@@ -177,7 +137,7 @@ def limit(settings: Settings, account_id: str, amount: str, minor: bool) -> int:
         record = client.lookup_accounts([account_id])[0]
     if record is None:
         return not_found("account", account_id, settings)
-    limit_minor = _limit(amount, record.currency, is_minor=minor)
+    limit_minor = parse_for(account_id, record.currency, amount, is_minor=minor)
     done = f"allowed to go {show(limit_minor, record.currency)} below zero"
     return _operate(settings, OperatorAction.SET_OVERDRAFT_LIMIT, account_id, overdraft_limit=limit_minor, done=done)
 
@@ -196,14 +156,6 @@ def update(settings: Settings, account_id: str, metadata: dict[str, str], remove
     with open_client(settings, follows_switch=True) as client:
         outcome = client.update_account(account_id, {**metadata, **dict.fromkeys(removed)})
         return _tell(settings, outcome, account_id, action="update", done="updated")
-
-
-def _limit(text: str, currency: str, *, is_minor: bool) -> int:
-    amount, named = split_currency(text)
-    if named not in ("", currency):
-        raise money.AmountError(f"{text!r}: the account is in {currency}")
-    # Zero means the same in every unit.
-    return 0 if amount == "0" else parse_amount(amount, currency, is_minor=is_minor)
 
 
 def _operate(
@@ -229,16 +181,16 @@ def _facts(record: AccountRecord) -> Iterator[tuple[str, str | Text]]:
 
     yield "account", record.id
     yield "status", word(record.status)
-    yield "balance", Text(amount(balance(record)), style="bold")
+    yield "balance", Text(amount(record.balance), style="bold")
     yield "posted", f"{amount(record.credits_posted)} credited, {amount(record.debits_posted)} debited"
     yield "pending", f"{amount(record.credits_pending)} to come in, {amount(record.debits_pending)} to go out"
     flags = AccountFlag(record.flags)
     if flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
         yield "overdraft", f"up to {amount(record.overdraft_limit)}"
-        free = balance(record) - record.debits_pending + record.overdraft_limit
+        free = record.available or 0
         yield "available", amount(free) if record.status == "open" else f"nothing while it is {record.status}"
     if flags:
-        yield "flags", ", ".join(flag_names(flags))
+        yield "flags", ", ".join(names_of(AccountFlag, flags))
     if record.code:
         yield "code", str(record.code)
     if record.reference:
@@ -258,7 +210,7 @@ def _table(records: list[AccountRecord]) -> Table:
             record.id,
             record.currency,
             word(record.status),
-            money.format(balance(record), record.currency),
+            money.format(record.balance, record.currency),
             money.format(record.credits_pending, record.currency),
             money.format(record.debits_pending, record.currency),
             money.format(record.overdraft_limit, record.currency) if has_limit else "free",

@@ -33,6 +33,14 @@ def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
     return money.parse(_plain(text, currency), currency)
 
 
+def parse_for(account_id: str, currency: str, text: str, *, is_minor: bool) -> int:
+    """The same for an amount that may name the account's currency. Zero means the same in every unit."""
+    amount, named = split_currency(text)
+    if named not in ("", currency):
+        raise money.AmountError(f"{account_id} is in {currency}, not in {named}: nothing was sent")
+    return 0 if amount == "0" else parse_amount(amount, currency, is_minor=is_minor)
+
+
 def _plain(text: str, currency: str) -> str:
     found, places = written.split(text), money.exponent_of(currency)
     # A shell makes .50 of $1.50, and 12 345 may be two arguments.

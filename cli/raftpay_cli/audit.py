@@ -1,10 +1,13 @@
 """`raftpay audit`: what controllers and admins have done."""
 
+from collections.abc import Iterator
+from itertools import takewhile
+
 import click
 import msgspec
 from rich.table import Table
 
-from raftpay.ledger import ACTS, AccountQuery, Page, TransferRecord
+from raftpay.ledger import ACTS, AccountQuery, TransferRecord
 from raftpay.ledger.changes import RecordedAct
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -33,17 +36,14 @@ def audit(settings: Settings, begin: str | None, end: str | None, limit: int) ->
     have no names, and are not listed here. `raftpay tail` shows every change, with who made it.
     """
     asked = period(begin, end)
-    query = AccountQuery(ACTS, newest_first=True)
     with open_client(settings) as client:
 
-        def page(wanted: int, cursor: str) -> Page[Entry]:
-            found = client.account_transfers(msgspec.structs.replace(query, limit=wanted, cursor=cursor))
-            entries = [*map(_entry, found.items)]
-            is_past = bool(entries) and entries[-1].timestamp < asked.first
-            within = [entry for entry in entries if asked.first <= entry.timestamp <= asked.last]
-            return Page(within, "" if is_past else found.cursor)
+        def within(query: AccountQuery) -> Iterator[Entry]:
+            entries = map(_entry, client.iter_account_transfers(query))
+            since = takewhile(lambda entry: entry.timestamp >= asked.first, entries)
+            return (entry for entry in since if entry.timestamp <= asked.last)
 
-        entries, has_more = collect(page, limit)
+        entries, has_more = collect(within, AccountQuery(ACTS, newest_first=True), limit)
     value = {"acts": msgspec.to_builtins(entries), "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_table(entries)])
     if has_more:

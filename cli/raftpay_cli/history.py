@@ -1,6 +1,7 @@
 """`raftpay history ACCOUNT`: every transfer of an account with the balance after it."""
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
@@ -9,13 +10,15 @@ import msgspec
 from rich.table import Table
 
 from raftpay import money
+from raftpay.app.views import names_of
 from raftpay.client import Client
+from raftpay.client.paging import items_of
 from raftpay.ledger import QUERY_LIMIT_MAX
 from raftpay.ledger.records import AccountQuery, AccountRecord, BalanceRecord, Page, TransferRecord
 from raftpay.ledger.types import TransferFlag
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import balance, collect, flag_names, not_found, open_client, record_value
+from raftpay_cli.ledger import collect, not_found, open_client, record_value
 from raftpay_cli.output import emit, emit_csv, format_option, moment, say, second, table
 from raftpay_cli.periods import period, period_options
 from raftpay_cli.settings import Settings
@@ -68,16 +71,14 @@ def history(
         if record is None:
             return not_found("account", account_id, settings)
         if is_csv:
-            rest = _all_lines(client, query)
+            rest = _lines(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX))
             rows = ([moment(line[0].timestamp), *_cells(record, line), record.currency] for line in islice(rest, limit))
             emit_csv(_CSV_COLUMNS, rows)
             if next(rest, None):
                 say(_MORE.format(limit))
             return ExitCode.OK
         limit = limit or HISTORY_LIMIT
-        lines, has_more = collect(
-            lambda wanted, cursor: _page(client, msgspec.structs.replace(query, limit=wanted, cursor=cursor)), limit
-        )
+        lines, has_more = collect(partial(_lines, client), query, limit)
     account = record
     value = {"account": account_id, "lines": [_line_value(line) for line in lines], "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_table(account, lines)])
@@ -86,14 +87,8 @@ def history(
     return ExitCode.OK
 
 
-def _all_lines(client: Client, query: AccountQuery) -> Iterator[Line]:
-    cursor = ""
-    while True:
-        page = _page(client, msgspec.structs.replace(query, limit=QUERY_LIMIT_MAX, cursor=cursor))
-        yield from page.items
-        if not page.cursor:
-            return
-        cursor = page.cursor
+def _lines(client: Client, query: AccountQuery) -> Iterator[Line]:
+    return items_of(partial(_page, client), query, {})
 
 
 def _page(client: Client, query: AccountQuery) -> Page[Line]:
@@ -122,7 +117,7 @@ def _table(account: AccountRecord, lines: list[Line]) -> Table:
 def _cells(account: AccountRecord, line: Line, *, nothing: str = "") -> list[str]:
     """Those from the transfer to its reference."""
     change, transfer = line
-    after = money.format(balance(change), account.currency)
+    after = money.format(change.balance, account.currency)
     if transfer is None:
         kind = "not known" if change.transfer_id else "expired"
         return [change.transfer_id or nothing, nothing, kind, "", "", after, ""]
@@ -134,7 +129,7 @@ def _cells(account: AccountRecord, line: Line, *, nothing: str = "") -> list[str
 
 def _kind(transfer: TransferRecord) -> str:
     """The kind of movement. A mere reservation must not read as money moved."""
-    names = [name.removesuffix("_pending") for name in flag_names(TransferFlag(transfer.flags))]
+    names = [name.removesuffix("_pending") for name in names_of(TransferFlag, transfer.flags)]
     if transfer.pending_status:
         names = [name for name in names if name != "pending"]
         return ", ".join(

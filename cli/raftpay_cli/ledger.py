@@ -4,22 +4,17 @@ No command lives here.
 """
 
 import contextlib
-from collections.abc import Callable, Iterator
-from enum import IntFlag
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from typing import Any, TypeVar
 
 import click
 import msgspec
 
+from raftpay.app.views import names_of
 from raftpay.client import Client, Outcome, TransactionOutcome
-from raftpay.ledger.records import (
-    QUERY_LIMIT_MAX,
-    AccountRecord,
-    BalanceRecord,
-    Page,
-    TransactionRecord,
-    TransferRecord,
-)
+from raftpay.ledger.records import QUERY_LIMIT_MAX, AccountRecord, TransactionRecord, TransferRecord
 from raftpay.ledger.results import Result
 from raftpay.ledger.types import AccountFlag, TransferFlag
 from raftpay.ops.routes import ledger_addresses, try_status
@@ -30,6 +25,7 @@ from raftpay_cli.settings import Settings
 
 Record = AccountRecord | TransferRecord | TransactionRecord
 T = TypeVar("T")
+Query = TypeVar("Query", bound=msgspec.Struct)
 
 
 @contextlib.contextmanager
@@ -62,18 +58,10 @@ def payment_addresses(settings: Settings) -> list[str]:
     return addresses
 
 
-def collect(ask: Callable[[int, str], Page[T]], limit: int) -> tuple[list[T], bool]:
-    """Up to `limit` items from as many pages as it takes, and whether there are more.
-
-    ask: returns a page, given how many items are wanted and the cursor.
-    """
-    found: list[T] = []
-    cursor: str | None = ""
-    while cursor is not None and len(found) <= limit:
-        # One more than needed: a cursor alone does not say that more items follow.
-        page = ask(min(limit + 1 - len(found), QUERY_LIMIT_MAX), cursor)
-        found += page.items
-        cursor = page.cursor or None
+def collect(ask: Callable[[Query], Iterable[T]], query: Query, limit: int) -> tuple[list[T], bool]:
+    """Up to `limit` of the items that `ask` yields, and whether there are more."""
+    items = ask(msgspec.structs.replace(query, limit=min(limit + 1, QUERY_LIMIT_MAX)))
+    found = [*islice(items, min(limit + 1, sys.maxsize))]
     return found[:limit], len(found) > limit
 
 
@@ -82,13 +70,8 @@ def record_value(record: Record) -> dict[str, Any]:  # Any: what json carries
     if isinstance(record, TransactionRecord):
         conditions = [msgspec.structs.asdict(condition) for condition in record.conditions]
         return {**msgspec.to_builtins(record), "legs": [*map(record_value, record.legs)], "conditions": conditions}
-    kind: type[IntFlag] = AccountFlag if isinstance(record, AccountRecord) else TransferFlag
-    return {**msgspec.structs.asdict(record), "flags": flag_names(kind(record.flags))}
-
-
-def flag_names(flags: IntFlag) -> list[str]:
-    """["pending", "closing_debit"]."""
-    return [str(flag.name).lower() for flag in flags]
+    kind = AccountFlag if isinstance(record, AccountRecord) else TransferFlag
+    return {**msgspec.structs.asdict(record), "flags": names_of(kind, record.flags)}
 
 
 def result_value(event_id: str, result: Result, timestamp: int) -> dict[str, Any]:  # Any: what json carries
@@ -142,8 +125,3 @@ def not_found(noun: str, event_id: str, settings: Settings) -> int:
         return ExitCode.INCOMPLETE
     complain(f"there is no {noun} {event_id!r}")
     return ExitCode.REFUSED
-
-
-def balance(record: AccountRecord | BalanceRecord) -> int:
-    """The posted balance in the account's favour: credits less debits."""
-    return record.credits_posted - record.debits_posted

@@ -5,7 +5,7 @@ from typing import Final
 
 import click
 
-from raftpay.app.statement import Period
+from raftpay.app.periods import Period, in_range
 from raftpay.ledger.types import TIME_MAX
 from raftpay.times import Time, parse_time
 
@@ -21,20 +21,20 @@ def period_options(function: Callable[..., int]) -> Callable[..., int]:
 
 def nanoseconds(text: str) -> int:
     """The instant as ledger time; for a date, its start. Raises BadParameter."""
-    return _in_range(_read(text, None).start)
+    return in_range(_read(text, None).start)
 
 
 def period(begin: str | None, end: str | None) -> Period:
     """From `begin` to before `end`; if `end` is a date, that whole day is included. Raises BadParameter."""
-    first = 0 if begin is None else _in_range(_read(begin, "'--from'").start)
-    behind = TIME_MAX + 1 if end is None else period_end(end, "'--to'")
-    if behind <= first:
+    first, last = (None if text is None else _read(text, name) for text, name in ((begin, "'--from'"), (end, "'--to'")))
+    found = Period.between(first, last)
+    if found.last < max(found.first, 1):
         raise click.BadParameter(
             f"--from {begin or '1970-01-01'} --to {end} is an empty period: --to must be later (a date includes that "
             "whole day, a time of day is exclusive)",
             param_hint="'--to'",
         )
-    return Period(first, behind - 1)
+    return found
 
 
 def period_end(text: str, option: str) -> int:
@@ -47,8 +47,3 @@ def _read(text: str, option: str | None) -> Time:
         return parse_time(text)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from error
-
-
-def _in_range(time: int) -> int:
-    """The ledger has nothing outside this range, so its nearest end selects the same rows."""
-    return min(max(0, time), TIME_MAX)

@@ -1,7 +1,6 @@
 """`raftpay search`: find transfers by their reference or metadata."""
 
 import click
-from msgspec import structs
 from rich.table import Table
 
 from raftpay.ledger import TransferQuery, TransferRecord
@@ -39,9 +38,7 @@ def search(
         reference, time_from=asked.first, time_to=asked.last, newest_first=True, metadata=metadata or None
     )
     with open_client(settings, follows_switch=True) as client:
-        records, has_more = collect(
-            lambda wanted, cursor: client.query_transfers(structs.replace(query, limit=wanted, cursor=cursor)), limit
-        )
+        records, has_more = collect(client.iter_transfers, query, limit)
     value = {"transfers": [record_value(record) for record in records], "has_more": has_more}
     emit(value, is_json=settings.is_json, table=lambda: [_table(records) if records else "No transfer matches."])
     if has_more:

@@ -13,7 +13,8 @@ import click
 import msgspec
 
 from raftpay import money
-from raftpay.app.statement import Line, Period, Statement, posted
+from raftpay.app.periods import Period
+from raftpay.app.statement import Line, Statement
 from raftpay.ledger.records import BalanceRecord
 from raftpay.ledger.types import TIME_MAX, TransferFlag
 from raftpay.payments.iso20022 import camt
@@ -114,11 +115,10 @@ def _write_camt(found: Statement) -> None:
 
 def _cells(line: Line) -> tuple[object, ...]:
     transfer, currency = line.transfer, line.transfer.currency
-    change = -transfer.amount if line.is_debit else transfer.amount
     return (
         *(time_text(transfer.timestamp), transfer.id, transfer.debit_account, transfer.credit_account),
         *(money.format(transfer.amount, currency), currency, transfer.code, transfer.reference, _kind(transfer.flags)),
-        *(money.format(change, currency), money.format(line.balance, currency)),
+        *(money.format(line.change, currency), money.format(line.balance, currency)),
         *(transfer.metadata.get(END_TO_END_ID, ""), _pairs(transfer.metadata)),
     )
 
@@ -136,11 +136,9 @@ def _write_json(found: Statement, asked: Period) -> None:
     head = {"account": account.id, "currency": account.currency, "from": asked.first, "to": _end(asked)}
     _write(json_text({**head, "opening": _balances(found.opening)})[:-1] + ', "lines": [')
     separator = "\n"
-    for lines in found.pages():
+    for lines in _wanted_pages(found):
         _write(separator + ",\n".join(json_text(_line_value(line)) for line in lines))
         separator = ",\n"
-        if problem_with(sys.stdout) is not None:
-            return
     tail = {
         "line_count": found.line_count,
         "debits": found.debits,
@@ -166,7 +164,7 @@ def _line_value(line: Line) -> dict[str, Any]:
 
 
 def _balances(record: BalanceRecord) -> dict[str, Any]:
-    return {"balance": posted(record), **msgspec.structs.asdict(record)}
+    return {"balance": record.balance, **msgspec.structs.asdict(record)}
 
 
 # ---- text
@@ -183,13 +181,11 @@ def _write_text(found: Statement, asked: Period) -> None:
         end = f"its last change, {second(found.closing.timestamp)}"
     _write(f"Statement of {account.id}, {currency}, from {begin} to {end}, UTC\n\n")
     _write(_row("time (UTC)", ("out", "in", "balance"), _words("transfer", "with", "kind", "code", "reference")))
-    _write(_row("", ("", "", money.format(posted(found.opening), currency)), "opening balance"))
-    for lines in found.pages():
+    _write(_row("", ("", "", money.format(found.opening.balance, currency)), "opening balance"))
+    for lines in _wanted_pages(found):
         _write("".join(_line_text(line, currency) for line in lines))
-        if problem_with(sys.stdout) is not None:
-            return
     totals = (money.format(found.debits, currency), money.format(found.credits, currency))
-    _write(_row("", (*totals, money.format(posted(found.closing), currency)), "totals, closing balance"))
+    _write(_row("", (*totals, money.format(found.closing.balance, currency)), "totals, closing balance"))
     _write(f"\n{found.line_count} {'line' if found.line_count == 1 else 'lines'}.{_reserved(found, currency)}\n")
 
 

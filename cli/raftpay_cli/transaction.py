@@ -10,15 +10,16 @@ import msgspec
 from rich.table import Table
 
 from raftpay.app.json_lines import Event, event_in
-from raftpay.app.sending import batches
-from raftpay.client import Client, Outcomes, TransactionOutcome, new_id
+from raftpay.app.sending import send
+from raftpay.app.views import names_of
+from raftpay.client import Client, TransactionOutcome, new_id
 from raftpay.errors import ClientError, ConfigError, Rejected
 from raftpay.ledger import Account, Condition, Transaction, TransactionRecord, Transfer
 from raftpay.ledger.types import TransferFlag
-from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency
+from raftpay_cli.amounts import MINOR_HELP, parse_for, show
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import flag_names, not_found, open_client, outcome_value, record_value, tell_outcome
+from raftpay_cli.ledger import not_found, open_client, outcome_value, record_value, tell_outcome
 from raftpay_cli.metadata import metadata_option, words_of
 from raftpay_cli.output import emit, facts, moment, say, table
 from raftpay_cli.sending import doubted, id_option, sending
@@ -71,12 +72,9 @@ def create(
             found = dict(zip(names, client.lookup_accounts(names), strict=True))
 
         def read(account_id: str, text: str) -> int:
-            account, (amount, named) = found[account_id], split_currency(text)
-            if account is None:
+            if (account := found[account_id]) is None:
                 raise Rejected(f"there is no account {account_id!r}, so the currency of {text} is not known")
-            if named not in ("", account.currency):
-                raise ConfigError(f"{account_id} is in {account.currency}, not in {named}: nothing was sent")
-            return parse_amount(amount, account.currency, is_minor=minor)
+            return parse_for(account_id, account.currency, text, is_minor=minor)
 
         def bound(account_id: str, text: str) -> int:
             return -read(account_id, text[1:]) if text.startswith("-") else 0 if text == "0" else read(account_id, text)
@@ -137,12 +135,11 @@ def load(settings: Settings, file: Path | None, line: str | None) -> int:
         raise click.UsageError("expected FILE or --line")
     events, counts, refused = _events(file, line), Counter[str](), list[dict[str, Any]]()  # Any: what json carries
     with open_client(settings, follows_switch=True) as client:
-        for batch in batches(events):
-            for event, outcome in zip(batch, _create(client, batch), strict=True):
-                counts[outcome.result.wire_name if outcome else "refused"] += 1
-                if not outcome:
-                    refused.append(outcome_value(event.id, outcome))
-                    tell_outcome(event.id, outcome)
+        for event, outcome in send(client, events):
+            counts[outcome.result.wire_name if outcome else "refused"] += 1
+            if not outcome:
+                refused.append(outcome_value(event.id, outcome))
+                tell_outcome(event.id, outcome)
     code = ExitCode.REFUSED if refused else ExitCode.OK
     told = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
     settings.settle(told, code)
@@ -167,14 +164,6 @@ def _events(file: Path | None, line: str | None) -> list[Event]:
         except ConfigError as error:
             raise ConfigError(f"line {number}: {error}. Nothing was sent") from error
     return list(events.values())
-
-
-def _create(client: Client, batch: list[Any]) -> Outcomes[Any]:  # Any: events of one kind, and their results
-    if isinstance(batch[0], Account):
-        return client.create_accounts(batch, sent_before=True)
-    if isinstance(batch[0], Transfer):
-        return client.create_transfers(batch, sent_before=True)
-    return client.create_transactions(batch, sent_before=True)
 
 
 def _send(settings: Settings, client: Client, event: Transaction, *, is_given: bool) -> int:
@@ -215,7 +204,7 @@ def _tables(record: TransactionRecord) -> Iterator[Table | str]:
     )
     legs = table("leg", "from", "to", "amount", "kind", right=["amount"])
     for leg in record.legs:
-        kind = [*flag_names(TransferFlag(leg.flags) & ~TransferFlag.LINKED), *filter(None, [leg.target_id])]
+        kind = [*names_of(TransferFlag, leg.flags & ~TransferFlag.LINKED), *filter(None, [leg.target_id])]
         shown = f"hold ({leg.pending_status})" if leg.pending_status else " ".join(kind)
         legs.add_row(leg.id, leg.debit_account, leg.credit_account, show(leg.amount, leg.currency), shown)
     yield from ("", legs, "")

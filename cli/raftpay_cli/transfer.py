@@ -2,12 +2,14 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 import click
 from rich.text import Text
 
 from raftpay import money
+from raftpay.app.requests import Fields, transfer_of
+from raftpay.app.views import names_of
 from raftpay.client import Client, new_id
 from raftpay.errors import ClientError, Rejected
 from raftpay.ledger.records import TransferRecord
@@ -15,7 +17,7 @@ from raftpay.ledger.types import Transfer, TransferFlag
 from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency, typed_currency
 from raftpay_cli.command import ShortGroup, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.ledger import flag_names, not_found, open_client, outcome_value, record_value, tell_outcome
+from raftpay_cli.ledger import not_found, open_client, outcome_value, record_value, tell_outcome
 from raftpay_cli.metadata import metadata_option, words_of
 from raftpay_cli.output import emit, facts, moment, say, word
 from raftpay_cli.sending import doubted, id_option, sending
@@ -90,19 +92,8 @@ class _Asked:
 @click.option("--closing-credit", is_flag=True, help="With --pending: close the credit account; voiding reopens it.")
 @click.option("--minor", is_flag=True, help=MINOR_HELP)
 @pass_settings
-def create(
-    settings: Settings,
-    /,
-    words: tuple[str, ...],
-    given_id: str | None,
-    currency: str,
-    code: int,
-    reference: str,
-    metadata: dict[str, str],
-    timeout_s: int,
-    minor: bool,
-    **options: str | bool | None,
-) -> int:
+# Any: what click hands over.
+def create(settings: Settings, /, words: tuple[str, ...], given_id: str | None, currency: str, **given: Any) -> int:
     """Create a transfer: AMOUNT from the account DEBIT to the account CREDIT.
 
     AMOUNT is written with the decimals of its currency: 12.34 for EUR, 1200 for JPY. A whole number is refused if the
@@ -113,31 +104,21 @@ def create(
     If an answer was lost, repeat the transfer with the same --id: it takes effect once. Without --id, a new one is
     printed on stderr before anything is sent. Scripts should always give an id, or a retry pays twice.
     """
-    target, flags = _flags(options)
-    asked = _sort_words(words, currency, has_target=bool(target), is_void=bool(flags & TransferFlag.VOID_PENDING))
+    target, kind = _target(given)
+    asked = _sort_words(words, currency, has_target=bool(target), is_void=kind == TransferFlag.VOID_PENDING)
     with open_client(settings, follows_switch=True) as client:
         with doubted(given_id):
             unit = _unit(client, asked, target)
             # Whoever is limited to accounts of their own has to name the debited one.
-            is_of_hold = flags & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
+            is_of_hold = kind & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
             hold = client.lookup_transfers([target])[0] if is_of_hold else None
         if asked.amount is not None and not unit:
             raise _unknown_currency(asked, target)
-        amount = None if asked.amount is None else parse_amount(asked.amount, unit, is_minor=minor)
-        event = Transfer(
-            given_id or new_id(),
-            asked.debit_account if hold is None else hold.debit_account,
-            asked.credit_account,
-            amount,
-            code=code,
-            flags=int(flags),
-            reference=reference,
-            currency=unit,
-            target_id=target,
-            timeout_s=timeout_s,
-            metadata=metadata or None,
-        )
-        return _send(settings, client, event, is_given=given_id is not None)
+        amount = None if asked.amount is None else parse_amount(asked.amount, unit, is_minor=given["minor"])
+        given["flags"] = [name for name in TransferFlag.__members__ if given.get(name.lower())]
+        given |= {"debit_account": (hold or asked).debit_account, "credit_account": asked.credit_account}
+        given |= {"id": given_id or new_id(), "amount": amount, "currency": unit, "target_id": target}
+        return _send(settings, client, transfer_of(given, kind), is_given=given_id is not None)
 
 
 @transfer.command("show")
@@ -169,18 +150,12 @@ def _is_transaction(client: Client, event_id: str) -> bool:
         return False  # Nodes of an older release have none.
 
 
-def _flags(options: dict[str, str | bool | None]) -> tuple[str, TransferFlag]:
-    """The target's id, or "" without one, and the flags."""
+def _target(options: Fields) -> tuple[str, int]:
+    """The target's id and the flag for it, or "" and 0."""
     targets = [name for name in TARGETS if options[name] is not None]
     if len(targets) > 1:
         raise click.UsageError(f"--{targets[0]} and --{targets[1]} cannot be combined")
-    flags = TransferFlag(0)
-    for name, given in options.items():
-        if name in TARGETS:
-            flags |= TARGETS[name] if given is not None else TransferFlag(0)
-        elif given:
-            flags |= TransferFlag[name.upper()]
-    return (str(options[targets[0]]) if targets else ""), flags
+    return (options[targets[0]], TARGETS[targets[0]]) if targets else ("", 0)
 
 
 def _sort_words(words: Sequence[str], currency: str, *, has_target: bool, is_void: bool) -> _Asked:
@@ -269,7 +244,7 @@ def _facts(record: TransferRecord) -> Iterator[tuple[str, str | Text]]:
     if record.pending_status:
         yield "status", word(record.pending_status)
     if record.flags:
-        yield "flags", ", ".join(flag_names(TransferFlag(record.flags)))
+        yield "flags", ", ".join(names_of(TransferFlag, record.flags))
     if record.target_id:
         yield "target", record.target_id
     if record.timeout_s:

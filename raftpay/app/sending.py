@@ -1,15 +1,30 @@
 """Sends many events in order, in batches of whole chains."""
 
 from collections.abc import Iterable, Iterator
-from typing import Final
+from typing import Any, Final
 
+from raftpay.client import Client, Outcome, Outcomes
 from raftpay.errors import ConfigError
-from raftpay.ledger import BATCH_EVENTS_MAX, Account, Transaction, Transfer, TransferFlag
+from raftpay.ledger import BATCH_EVENTS_MAX, Account, Result, Transaction, Transfer, TransferFlag
 
 Event = Account | Transfer | Transaction
 
 # Events in one call, which has its own deadline. A longer chain is a batch of its own.
 BATCH_EVENTS: Final = 500
+
+
+def send(client: Client, events: Iterable[Event]) -> Iterator[tuple[Event, Outcome[Result]]]:
+    """Yields each event with its outcome. An earlier run may have sent them."""
+    for batch in batches(events):
+        yield from zip(batch, _create(client, batch), strict=True)
+
+
+def _create(client: Client, batch: list[Any]) -> Outcomes[Any]:  # Any: events of one kind, and their results
+    if isinstance(batch[0], Account):
+        return client.create_accounts(batch, sent_before=True)
+    if isinstance(batch[0], Transfer):
+        return client.create_transfers(batch, sent_before=True)
+    return client.create_transactions(batch, sent_before=True)
 
 
 def batches(events: Iterable[Event]) -> list[list[Event]]:

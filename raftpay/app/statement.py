@@ -10,8 +10,11 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol, Self
 
+from msgspec.structs import replace
+
+from raftpay.app.periods import Period
 from raftpay.client import AsyncClient
-from raftpay.ledger import TIME_MAX, AccountQuery, AccountRecord, BalanceRecord, Page, TransferFlag, TransferRecord
+from raftpay.ledger import AccountQuery, AccountRecord, BalanceRecord, Page, TransferFlag, TransferRecord
 
 # Transfers per request: what the reader keeps in memory, and a few milliseconds of a node's event loop.
 PAGE_TRANSFERS: Final = 250
@@ -30,14 +33,6 @@ class Books(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Period:
-    """first, last: nanoseconds since the epoch, inclusive. An empty period has last before first."""
-
-    first: int = 0
-    last: int = TIME_MAX
-
-
-@dataclass(frozen=True, slots=True)
 class Line:
     """balance: posted credits less debits, after the transfer."""
 
@@ -46,8 +41,23 @@ class Line:
     balance: int
 
     @property
+    def change(self) -> int:
+        return -self.transfer.amount if self.is_debit else self.transfer.amount
+
+    @property
     def counterparty(self) -> str:
         return self.transfer.credit_account if self.is_debit else self.transfer.debit_account
+
+
+def lines_of(
+    account_id: str, page: Page[TransferRecord], balance: int, *, newest_first: bool = False
+) -> Iterator[Line]:
+    """balance: where the page begins, which is after its first transfer if that is the newest."""
+    for transfer in (one for one in page.items if not one.flags & _MOVES_NOTHING):
+        is_debit = transfer.debit_account == account_id
+        change = -transfer.amount if is_debit else transfer.amount
+        yield Line(transfer, is_debit, balance if newest_first else balance + change)
+        balance += -change if newest_first else change
 
 
 class Reading:
@@ -65,23 +75,18 @@ class Reading:
         # If nothing was booked in the period, the opening balance may include changes after the closing balance.
         self.opening = self.closing if self.closing.timestamp < period.first else opening or _NOTHING_YET
         self.debits = self.credits = self.line_count = 0
-
-    def _query(self, cursor: str) -> AccountQuery:
-        # Nothing after the last change included in the closing balance belongs to the statement.
-        first, last = self.period.first, self.closing.timestamp
-        return AccountQuery(self.account.id, time_from=first, time_to=last, limit=PAGE_TRANSFERS, cursor=cursor)
+        # For the next page; None after the last. Nothing later than the closing balance belongs to the statement.
+        self._query: AccountQuery | None = AccountQuery(
+            account.id, period.first, self.closing.timestamp, limit=PAGE_TRANSFERS
+        )
 
     def _lines(self, page: Page[TransferRecord]) -> list[Line]:
-        return [self._line(transfer) for transfer in page.items if not transfer.flags & _MOVES_NOTHING]
-
-    def _line(self, transfer: TransferRecord) -> Line:
-        is_debit = transfer.debit_account == self.account.id
-        if is_debit:
-            self.debits += transfer.amount
-        else:
-            self.credits += transfer.amount
-        self.line_count += 1
-        return Line(transfer, is_debit, posted(self.opening) + self.credits - self.debits)
+        lines = [*lines_of(self.account.id, page, self.opening.balance + self.credits - self.debits)]
+        self.debits += sum(line.transfer.amount for line in lines if line.is_debit)
+        self.credits += sum(line.transfer.amount for line in lines if not line.is_debit)
+        self.line_count += len(lines)
+        self._query = replace(self._query, cursor=page.cursor) if self._query and page.cursor else None
+        return lines
 
     def difference(self) -> tuple[int, int]:
         """By how much the debits and credits of opening balance plus lines exceed those of the closing balance. After
@@ -103,13 +108,9 @@ class Statement(Reading):
 
     def pages(self) -> Iterator[list[Line]]:
         """The lines, oldest first. Each page is requested when the one before is done."""
-        cursor = ""
-        while True:
-            page = self._books.account_transfers(self._query(cursor))
-            if lines := self._lines(page):
+        while self._query:
+            if lines := self._lines(self._books.account_transfers(self._query)):
                 yield lines
-            if not (cursor := page.cursor):
-                return
 
 
 class AsyncStatement(Reading):
@@ -127,15 +128,6 @@ class AsyncStatement(Reading):
 
     async def pages(self) -> AsyncIterator[list[Line]]:
         """As `Statement.pages`."""
-        cursor = ""
-        while True:
-            page = await self._client.account_transfers(self._query(cursor))
-            if lines := self._lines(page):
+        while self._query:
+            if lines := self._lines(await self._client.account_transfers(self._query)):
                 yield lines
-            if not (cursor := page.cursor):
-                return
-
-
-def posted(balances: BalanceRecord) -> int:
-    """The posted balance in the account's favour."""
-    return balances.credits_posted - balances.debits_posted

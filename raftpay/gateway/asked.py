@@ -3,8 +3,9 @@
 from collections.abc import Awaitable
 from typing import Annotated, TypeVar
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, structs
 
+from raftpay.app.requests import Fields
 from raftpay.client import Outcome
 from raftpay.errors import ClientError
 from raftpay.gateway.fields import Cursor, Id, Limit
@@ -17,6 +18,9 @@ Record = TypeVar("Record")
 
 class Asked(Struct, frozen=True, forbid_unknown_fields=True, gc=False):
     """A body or a query. A mistyped field is refused, never ignored."""
+
+    def fields(self, **more: object) -> Fields:
+        return structs.asdict(self) | more
 
 
 class Paged(Asked, frozen=True):

@@ -5,7 +5,6 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta
 
 from raftpay.gateway.problems import problem
-from raftpay.ledger import TIME_MAX, AccountFlag, TransferFlag
 from raftpay.ledger.types import (
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
@@ -52,25 +51,8 @@ TransferFlagName = Literal[
 ]
 
 
-def bits_of(kind: type[AccountFlag | TransferFlag], names: tuple[str, ...]) -> int:
-    return sum({kind[name.upper()].value for name in names})
-
-
-def first_instant(text: str, field: str) -> int:
-    """Nanoseconds; 0 for ""."""
-    return min(max(_parse(text, field).start, 0), TIME_MAX) if text else 0
-
-
-def last_instant(text: str, field: str) -> int:
-    """A date includes its whole day. TIME_MAX for ""."""
-    if not text:
-        return TIME_MAX
-    start, end = _parse(text, field)
-    return min(max(start, end - 1, 0), TIME_MAX)
-
-
-def _parse(text: str, field: str) -> Time:
+def time_of(text: str, field: str) -> Time | None:
     try:
-        return parse_time(text[:100])
+        return parse_time(text[:100]) if text else None
     except ValueError as error:
         raise problem("field", f"{field}: {error}. In a URL, write + as %2B", field=field) from error

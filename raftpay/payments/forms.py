@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, NoReturn, Protocol
 from msgspec.structs import replace
 
 from raftpay import money
+from raftpay.app.requests import account_of
 from raftpay.ledger import (
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
@@ -262,20 +263,14 @@ class AccountForm:
         currency = read_currency(fields["currency"], self.own_currencies)
         limit = fields.get("overdraft_limit", "").strip()
         result = invalid.OVERDRAFT_LIMIT_INVALID
-        limit_minor = read_amount(limit, currency, self.exponents, result, column="overdraft_limit") if limit else 0
-        flags = _account_flags(fields.get("flags", ""))
-        # A limit, also one of 0, means nothing without the flag. `account create --overdraft-limit` sets it too.
-        if limit and (limit_minor or not flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS):
-            flags |= AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS.value
-        return Account(
-            id=account_id,
-            currency=currency,
-            code=read_code(fields.get("code", ""), invalid.CODE_INVALID),
-            flags=flags,
-            reference=check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID),
-            overdraft_limit=limit_minor,
-            metadata=_metadata(fields, invalid.METADATA_INVALID),
-        )
+        minor = read_amount(limit, currency, self.exponents, result, column="overdraft_limit") if limit else None
+        read = {
+            "flags": _account_flags(fields.get("flags", "")),
+            "code": read_code(fields.get("code", ""), invalid.CODE_INVALID),
+            "reference": check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID),
+            "metadata": _metadata(fields, invalid.METADATA_INVALID),
+        }
+        return account_of({"id": account_id, "currency": currency, "overdraft_limit": minor, **read}, is_from_file=True)
 
     def why(self, number: int) -> "Why":
         result = _ACCOUNT_RESULTS[number]
@@ -348,14 +343,11 @@ def _pending(fields: Mapping[str, str]) -> tuple[int, int]:
     return (TransferFlag.PENDING.value if _WORDS[word] else 0), int(timeout)
 
 
-def _account_flags(text: str) -> int:
-    flags = 0
-    for word in text.replace("|", " ").split():
-        flag = ACCOUNT_FLAGS.get(word.lower())
-        if flag is None:
-            raise malformed(f"flags has {word[:40]!r}: expected {', '.join(ACCOUNT_FLAGS)}, separated by |")
-        flags |= flag.value
-    return flags
+def _account_flags(text: str) -> list[str]:
+    words = text.replace("|", " ").split()
+    if unknown := [word for word in words if word.lower() not in ACCOUNT_FLAGS]:
+        raise malformed(f"flags has {unknown[0][:40]!r}: expected {', '.join(ACCOUNT_FLAGS)}, separated by |")
+    return [word.lower() for word in words]
 
 
 def is_metadata_column(name: str) -> bool:

@@ -4,6 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
+from raftpay.app.periods import in_range
+from raftpay.app.requests import account_of
 from raftpay.app.views import AccountView, BalanceView, PageOf
 from raftpay.errors import OutcomeUnknown
 from raftpay.gateway.asked import Asked, Search, found, judge, read_back
@@ -17,12 +19,11 @@ from raftpay.gateway.fields import (
     Reference,
     Value,
     When,
-    bits_of,
-    last_instant,
+    time_of,
 )
 from raftpay.gateway.problems import ProblemError, problem, problem_of, refusal
 from raftpay.gateway.routes import Call, route
-from raftpay.ledger import Account, AccountFlag, AccountsQuery, OperatorAction
+from raftpay.ledger import TIME_MAX, AccountsQuery, OperatorAction
 from raftpay.ledger.types import METADATA_PAIRS_MAX
 
 
@@ -36,14 +37,6 @@ class NewAccount(Asked, frozen=True):
     code: Code = 0
     reference: Reference = ""
     metadata: Metadata = {}
-
-    def event(self, id_: str) -> Account:
-        flags = bits_of(AccountFlag, self.flags)
-        # A limit of 0 must not open an account without any.
-        if self.overdraft_limit is not UNSET:
-            flags |= AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS.value
-        limit = int(self.overdraft_limit or 0)
-        return Account(id_, self.currency, int(self.code), flags, self.reference, limit, metadata=self.metadata or None)
 
 
 class AccountChange(Asked, frozen=True):
@@ -73,7 +66,7 @@ class At(Asked, frozen=True):
 @route("PUT", "/v1/accounts/{id}", creates=True)
 async def put_account(call: Call, body: NewAccount) -> AccountView:
     """Open an account."""
-    judge(call, await call.client.create_account(body.event(call.id)))
+    judge(call, await call.client.create_account(account_of(body.fields(id=call.id))))
     return AccountView.of(await read_back(call.client.lookup_accounts([call.id])))
 
 
@@ -139,9 +132,9 @@ async def get_balance(call: Call, query: At) -> BalanceView:
 
     A date means its end. Without `at`, now.
     """
-    time = last_instant(query.at, "at")
+    at = time_of(query.at, "at")
     account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
-    balances = await call.client.balance_at(call.id, time)
+    balances = await call.client.balance_at(call.id, in_range(max(at.start, at.end - 1)) if at else TIME_MAX)
     if balances is None:
         raise problem("not_found", f"the account {call.id!r} was not open yet at that time")
     return BalanceView.of(balances, account.currency)

@@ -5,6 +5,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from raftpay.app.requests import account_of, transfer_of
 from raftpay.client import Outcomes
 from raftpay.client.answers import ResultKind
 from raftpay.gateway.api.accounts import NewAccount
@@ -59,10 +60,10 @@ async def post_batch(call: Call, body: Batch) -> BatchResults:
     accounts: list[ItemResult] = []
     transfers: list[ItemResult] = []
     if body.accounts:
-        opened = await call.client.create_accounts([item.event(item.id) for item in body.accounts])
+        opened = await call.client.create_accounts([account_of(item.fields()) for item in body.accounts])
         accounts = _results(body.accounts, opened)
     if body.transfers:
         # Once the accounts are open, no error may say that the request had no effect.
-        events = [item.event(item.id) for item in body.transfers]
+        events = [transfer_of(item.fields()) for item in body.transfers]
         transfers = _results(body.transfers, await call.client.create_transfers(events, sent_before=bool(accounts)))
     return BatchResults(sum(item.problem is not None for item in (*accounts, *transfers)), accounts, transfers)

@@ -8,20 +8,20 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from raftpay.app import statement
+from raftpay.app.periods import Period
 from raftpay.app.views import Decimals, Sum, TransferView
 from raftpay.errors import ClientError, ConfigError, QueryError
-from raftpay.gateway.api.transfers import Period
+from raftpay.gateway.api.transfers import InPeriod, period_of
 from raftpay.gateway.asked import Asked, found
-from raftpay.gateway.fields import When, first_instant, last_instant
+from raftpay.gateway.fields import When
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import XML, Call, route
-from raftpay.ledger import AccountQuery, TransferFlag
+from raftpay.ledger import AccountQuery
 from raftpay.money import exponent_of
 from raftpay.payments.iso20022.camt import camt053
 
 # The time of the last line, the opening and closing balance, the balance so far, and the ledger's own cursor.
 _CURSOR: Final = re.compile(r"([0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(.+)")
-_MOVES_NOTHING: Final = TransferFlag.PENDING.value | TransferFlag.VOID_PENDING.value
 
 
 class StatementLine(Struct, gc=False):
@@ -46,15 +46,15 @@ class Between(Asked, frozen=True, rename={"since": "from", "until": "to"}):
     until: When = ""
 
 
-def _period(query: Period | Between) -> statement.Period:
-    period = statement.Period(first_instant(query.since, "from"), last_instant(query.until, "to"))
-    if period.last < period.first:
+def _period(query: InPeriod | Between) -> Period:
+    period = period_of(query.since, query.until)
+    if period.last + 1 < period.first:
         raise problem("field", "to: found a time before `from`, expected a later one", field="to")
     return period
 
 
 @route("GET", "/v1/accounts/{id}/statement")
-async def get_statement(call: Call, query: Period) -> StatementPage:
+async def get_statement(call: Call, query: InPeriod) -> StatementPage:
     """Get a page of an account's statement.
 
     The first page fixes the closing balance: later transfers are not part of the statement.
@@ -73,15 +73,10 @@ async def get_statement(call: Call, query: Period) -> StatementPage:
         AccountQuery(call.id, period.first, end, limit=query.limit, newest_first=query.newest_first, cursor=cursor)
     )
     lines = []
-    for transfer in (one for one in page.items if not one.flags & _MOVES_NOTHING):
-        is_debit = transfer.debit_account == call.id
-        change = -transfer.amount if is_debit else transfer.amount
-        after = balance if query.newest_first else balance + change
-        balance = balance - change if query.newest_first else after
-        counterparty = transfer.credit_account if is_debit else transfer.debit_account
-        lines.append(
-            StatementLine("debit" if is_debit else "credit", counterparty, str(after), TransferView.of(transfer))
-        )
+    for line in statement.lines_of(call.id, page, balance, newest_first=query.newest_first):
+        balance += -line.change if query.newest_first else line.change
+        view = TransferView.of(line.transfer)
+        lines.append(StatementLine("debit" if line.is_debit else "credit", line.counterparty, str(line.balance), view))
     following = f"{end}_{opening}_{closing}_{balance}_{page.cursor}" if page.cursor else None
     decimals = exponent_of(account.currency)
     return StatementPage(call.id, account.currency, decimals, str(opening), str(closing), lines, following)

@@ -4,6 +4,7 @@ from typing import Annotated
 
 from msgspec import UNSET, Meta, UnsetType
 
+from raftpay.app.requests import transfer_of
 from raftpay.app.views import TransactionView
 from raftpay.gateway.api.transfers import Movement
 from raftpay.gateway.asked import Asked, found, judge, read_back
@@ -60,7 +61,7 @@ async def put_transaction(call: Call, body: NewTransaction) -> TransactionView:
 
     The legs may be in different currencies. A refusal names the leg or condition in `field`.
     """
-    legs = [leg.event(leg.id or "") for leg in body.legs]
+    legs = [transfer_of(leg.fields()) for leg in body.legs]
     conditions = [
         Condition(one.account_id, _bound(one.balance_min), _bound(one.balance_max), one.with_holds)
         for one in body.conditions

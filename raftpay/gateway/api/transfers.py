@@ -4,6 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
+from raftpay.app.periods import Period
+from raftpay.app.requests import transfer_of
 from raftpay.app.views import PageOf, TransferView
 from raftpay.gateway.asked import Asked, Paged, Search, found, judge, read_back
 from raftpay.gateway.fields import (
@@ -16,9 +18,7 @@ from raftpay.gateway.fields import (
     TransferFlagName,
     When,
     Whole,
-    bits_of,
-    first_instant,
-    last_instant,
+    time_of,
 )
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import LINEAGE, Call, route
@@ -36,7 +36,7 @@ Timeout = Annotated[Whole, Meta(ge=0, le=2**32 - 1, description="Seconds until a
 Checked = Annotated[Currency, Meta(description="If given, it must be that of the accounts.")]
 
 
-class NewTransfer(Asked, frozen=True):
+class _Payment(Asked, frozen=True):
     debit_account: Id
     credit_account: Id
     amount: Amount
@@ -44,18 +44,14 @@ class NewTransfer(Asked, frozen=True):
     reference: Reference = ""
     metadata: Metadata = {}
     code: Code = 0
+
+
+class NewTransfer(_Payment, frozen=True):
     flags: tuple[Literal["balancing_debit", "balancing_credit"], ...] = ()
 
 
-class NewHold(Asked, frozen=True):
-    debit_account: Id
-    credit_account: Id
-    amount: Amount
-    currency: Checked | UnsetType = UNSET
+class NewHold(_Payment, frozen=True):
     timeout_s: Timeout = 0
-    reference: Reference = ""
-    metadata: Metadata = {}
-    code: Code = 0
     flags: tuple[
         Literal["maker_only", "balancing_debit", "balancing_credit", "closing_debit", "closing_credit"], ...
     ] = ()
@@ -83,29 +79,14 @@ class Movement(Asked, frozen=True, kw_only=True):
     metadata: Metadata = {}
     code: Code = 0
 
-    def event(self, id_: str) -> Transfer:
-        return Transfer(
-            id_,
-            self.debit_account or "",
-            self.credit_account or "",
-            None if self.amount is UNSET else int(self.amount),
-            int(self.code),
-            bits_of(TransferFlag, self.flags) if self.flags else 0,
-            self.reference,
-            self.currency or "",
-            self.target_id or "",
-            int(self.timeout_s),
-            metadata=self.metadata or None,
-        )
 
-
-class Period(Paged, frozen=True, rename={"since": "from", "until": "to"}):
+class InPeriod(Paged, frozen=True, rename={"since": "from", "until": "to"}):
     since: When = ""
     until: When = ""
     newest_first: bool = False
 
 
-class OfAccount(Period, frozen=True):
+class OfAccount(InPeriod, frozen=True):
     direction: Literal["", "debit", "credit"] = ""
 
 
@@ -117,19 +98,8 @@ class TransferSearch(Search, frozen=True, rename={"since": "from", "until": "to"
     newest_first: bool = False
 
 
-def _event(id_: str, body: NewTransfer | NewHold, flags: int = 0, timeout_s: int = 0) -> Transfer:
-    return Transfer(
-        id_,
-        body.debit_account,
-        body.credit_account,
-        int(body.amount),
-        int(body.code),
-        flags | bits_of(TransferFlag, body.flags) if body.flags else flags,
-        body.reference,
-        body.currency or "",
-        timeout_s=timeout_s,
-        metadata=body.metadata or None,
-    )
+def period_of(since: str, until: str) -> Period:
+    return Period.between(time_of(since, "from"), time_of(until, "to"))
 
 
 async def _make(call: Call, transfer: Transfer) -> TransferView:
@@ -147,22 +117,16 @@ async def _make(call: Call, transfer: Transfer) -> TransferView:
     return TransferView.of(record)
 
 
-async def _settle(call: Call, key: str, body: Settlement, flag: TransferFlag) -> TransferView:
-    amount = None if body.amount is UNSET else int(body.amount)
-    event = Transfer(key, "", "", amount, 0, flag.value, body.reference, "", call.id, metadata=body.metadata or None)
-    return await _make(call, event)
-
-
 @route("PUT", "/v1/transfers/{id}", creates=True)
 async def put_transfer(call: Call, body: NewTransfer) -> TransferView:
     """Move money."""
-    return await _make(call, _event(call.id, body))
+    return await _make(call, transfer_of(body.fields(id=call.id)))
 
 
 @route("POST", "/v1/transfers", creates=True)
 async def post_transfer(call: Call, key: str, body: NewTransfer) -> TransferView:
     """Move money, with the id in a header."""
-    return await _make(call, _event(key, body))
+    return await _make(call, transfer_of(body.fields(id=key)))
 
 
 @route("GET", "/v1/transfers/{id}")
@@ -177,13 +141,13 @@ async def get_transfer(call: Call) -> TransferView:
 @route("POST", "/v1/transfers/{id}/reverse", creates=True)
 async def reverse_transfer(call: Call, key: str, body: Settlement) -> TransferView:
     """Send a transfer back, whole or in part."""
-    return await _settle(call, key, body, TransferFlag.REVERSAL)
+    return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.REVERSAL))
 
 
 @route("PUT", "/v1/holds/{id}", creates=True)
 async def put_hold(call: Call, body: NewHold) -> TransferView:
     """Reserve money."""
-    return await _make(call, _event(call.id, body, TransferFlag.PENDING.value, int(body.timeout_s)))
+    return await _make(call, transfer_of(body.fields(id=call.id), TransferFlag.PENDING))
 
 
 @route("GET", "/v1/holds/{id}")
@@ -201,13 +165,13 @@ async def post_hold(call: Call, key: str, body: Settlement) -> TransferView:
 
     The rest is released.
     """
-    return await _settle(call, key, body, TransferFlag.POST_PENDING)
+    return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.POST_PENDING))
 
 
 @route("POST", "/v1/holds/{id}/void", creates=True)
 async def void_hold(call: Call, key: str, body: Settlement) -> TransferView:
     """Release a hold."""
-    return await _settle(call, key, body, TransferFlag.VOID_PENDING)
+    return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.VOID_PENDING))
 
 
 @route("GET", "/v1/transfers")
@@ -219,11 +183,12 @@ async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferVi
     if query.id:
         query.check_only_ids()
         return _page_of(Page([record for record in await call.client.lookup_transfers(query.id) if record]))
+    period = period_of(query.since, query.until)
     asked = TransferQuery(
         reference=query.reference or None,
         currency=query.currency or None,
-        time_from=first_instant(query.since, "from"),
-        time_to=last_instant(query.until, "to"),
+        time_from=period.first,
+        time_to=period.last,
         limit=query.limit,
         newest_first=query.newest_first,
         cursor=query.cursor,
@@ -235,15 +200,9 @@ async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferVi
 @route("GET", "/v1/accounts/{id}/transfers")
 async def list_account_transfers(call: Call, query: OfAccount) -> PageOf[TransferView]:
     """List an account's transfers and holds."""
-    asked = AccountQuery(
-        call.id,
-        first_instant(query.since, "from"),
-        last_instant(query.until, "to"),
-        direction=query.direction,
-        limit=query.limit,
-        newest_first=query.newest_first,
-        cursor=query.cursor,
-    )
+    period = period_of(query.since, query.until)
+    paging = query.limit, query.newest_first, query.cursor
+    asked = AccountQuery(call.id, period.first, period.last, None, query.direction, *paging)
     page = await call.client.account_transfers(asked)
     if not page.items:
         found(await call.client.lookup_accounts([call.id]), "account", call.id)

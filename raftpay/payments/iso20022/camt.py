@@ -10,7 +10,8 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from raftpay import money
-from raftpay.app.statement import AsyncStatement, Line, Period, Reading, posted
+from raftpay.app.periods import Period
+from raftpay.app.statement import AsyncStatement, Line, Reading
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, QueryError
 from raftpay.ledger import REFERENCE_LENGTH_MAX, AccountRecord, TransferFlag, TransferRecord
@@ -42,8 +43,8 @@ def camt_head(found: Reading) -> str:
     """An open period runs from the opening of the account, and until now."""
     account, period, now_ns = found.account, found.period, time.time_ns()
     last = min(period.last, max(now_ns, found.closing.timestamp))
-    opening = (min(period.first or account.created_at, last), posted(found.opening))
-    return head(account.id, account.currency, opening=opening, closing=(last, posted(found.closing)), now_ns=now_ns)
+    opening = (min(period.first or account.created_at, last), found.opening.balance)
+    return head(account.id, account.currency, opening=opening, closing=(last, found.closing.balance), now_ns=now_ns)
 
 
 def camt_entries(lines: list[Line]) -> str:

@@ -1,0 +1,51 @@
+"""Turns the fields of a request into its event, with every default and implied flag.
+
+Fields have the names of the event's. Flags are names, and amounts are minor units, as numbers or digits. A field that
+is missing, None or UNSET was not given.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from msgspec import UNSET
+
+from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
+
+Fields = Mapping[str, Any]  # Any: each entrance has checked the types of its own syntax
+
+
+def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
+    """A limit, also one of 0, implies its flag. Only a file may fill in 0 for an account with the opposite flag."""
+    get, limit = fields.get, _number(fields.get("overdraft_limit"))
+    flags = _bits(AccountFlag, get("flags", ()))
+    if limit or (limit == 0 and not (is_from_file and flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)):
+        flags |= AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS.value
+    code, reference, metadata = int(get("code") or 0), get("reference") or "", get("metadata") or None
+    return Account(fields["id"], fields["currency"], code, flags, reference, limit or 0, get("timestamp", 0), metadata)
+
+
+def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
+    """kind: a flag that the command or route implies. Without an amount it takes all of its target."""
+    get = fields.get
+    return Transfer(
+        get("id") or "",
+        get("debit_account") or "",
+        get("credit_account") or "",
+        _number(get("amount")),
+        int(get("code") or 0),
+        int(kind) | _bits(TransferFlag, get("flags", ())),
+        get("reference") or "",
+        get("currency") or "",
+        get("target_id") or "",
+        int(get("timeout_s") or 0),
+        get("timestamp", 0),
+        get("metadata") or None,
+    )
+
+
+def _number(value: Any) -> int | None:  # Any: as in Fields
+    return None if value is None or value is UNSET else int(value)
+
+
+def _bits(kind: type[AccountFlag | TransferFlag], names: Collection[str]) -> int:
+    return sum({kind[name.upper()].value for name in names}) if names else 0
