@@ -252,13 +252,11 @@ class Books:
             first = self.pendings.deadlines.first()
             if first is None or first[0] > time:
                 return
-            pending = self.transfers.open_pending(first[1])
-            self.enter(
-                _EXPIRY_EVENT,
-                debit=pending.debit,
-                credit=pending.credit,
-                amount=pending.amount,
-                timestamp=time,
-                code=0,
-                target=pending,
-            )
+            self.expire(self.transfers.open_pending(first[1]), time)
+
+    def expire(self, hold: Movement, time: int) -> None:
+        """Ends the current request: an expiry has no caller."""
+        self.serve("")
+        self.enter(
+            _EXPIRY_EVENT, debit=hold.debit, credit=hold.credit, amount=hold.amount, timestamp=time, code=0, target=hold
+        )

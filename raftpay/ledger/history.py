@@ -23,7 +23,7 @@ from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, FailedId
 from raftpay.ledger.searching import search
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, VOID
-from raftpay.ledger.types import Command, CreateTransactions, CreateTransfers
+from raftpay.ledger.types import Act, Command, CreateTransactions, CreateTransfers, Replay, SpendId
 
 _id_of: Final = attrgetter("id")
 _target_id_of: Final = attrgetter("target_id")
@@ -282,8 +282,12 @@ class History:
 
 def ids_named_by(command: Command) -> Sequence[str]:
     """The ids and targets of its transfers and transactions."""
-    batches = [request.events for request in command.requests if isinstance(request, CreateTransfers)]
+    steps = [step for request in command.requests if isinstance(request, Replay) for step in request.steps]
+    requests = [*command.requests, *(step.request for step in steps)]
+    others = [request.id for request in requests if isinstance(request, SpendId)]
+    others += [f"act {step.time}" for step in steps if isinstance(step.request, Act)]
+    batches = [request.events for request in requests if isinstance(request, CreateTransfers)]
     events = list(chain.from_iterable(batches))
-    wholes = (request.events for request in command.requests if isinstance(request, CreateTransactions))
+    wholes = (request.events for request in requests if isinstance(request, CreateTransactions))
     of_transactions = chain.from_iterable(map(create_transactions.ids_named_by, chain.from_iterable(wholes)))
-    return list(filter(None, chain(map(_id_of, events), map(_target_id_of, events), of_transactions)))
+    return list(filter(None, chain(map(_id_of, events), map(_target_id_of, events), of_transactions, others)))

@@ -258,7 +258,52 @@ class Act(Struct, frozen=True, array_like=True, tag=4):
     change: Operate | Access | SetSetting | None = None
 
 
-Request = CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | SetSetting | Act
+class SpendId(Struct, frozen=True, array_like=True, tag=10):
+    """Only in a replay: the ledger had refused this id. result, place: as in receipts.Refusal."""
+
+    id: str
+    result: Unsigned
+    place: Unsigned
+    by: str
+
+
+class Step(Struct, frozen=True, array_like=True):
+    """What a replay makes again, whole or not at all.
+
+    request: one chain, transaction or change, by its first maker. An UpdateAccount has the account's whole metadata.
+    time: when a change to an account or an act was first made.
+    expired: the ids of its holds whose time has run out. They expire at once.
+    """
+
+    request: CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | Act | SpendId
+    time: Unsigned = 0
+    expired: list[str] = []
+
+    @property
+    def transfers(self) -> list[Transfer]:
+        if isinstance(self.request, CreateTransactions):
+            return [leg for event in self.request.events for leg in event.legs]
+        return self.request.events if isinstance(self.request, CreateTransfers) else []
+
+    @property
+    def weight(self) -> int:
+        """How many timestamps it uses."""
+        return len(self.request.events if isinstance(self.request, CreateAccounts) else self.transfers) or 1
+
+
+class Replay(Struct, frozen=True, array_like=True, tag=9):
+    """Brings back what a recovery has lost (replays.py). planned_at: ledger time. Since version 5."""
+
+    steps: list[Step]
+    planned_at: Unsigned
+    by: str = ""
+
+    @property
+    def weight(self) -> int:
+        return sum(step.weight for step in self.steps)
+
+
+Request = CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | SetSetting | Act | Replay
 
 
 class Command(Struct, frozen=True, array_like=True):
