@@ -105,6 +105,8 @@ class _Connection(asyncio.Protocol):
         if (certificate := transport.get_extra_info("peercert")) is not None:
             client = client_in(certificate)
             self.caller = STRANGER if not certificate else NODE if client is None else known_client(*client)
+            if client is not None and self._front.tls is not None:
+                self._front.tls.note_client(client[0], certificate["notAfter"])
         if self.caller is STRANGER:
             self._decoder.message_bytes_max = LOG_IN_BYTES_MAX
             self._front.meet(self)
@@ -278,6 +280,7 @@ class ClientFront:
         # Clients that have yet to log in, the oldest first, with the timers that end them. Not among the connections.
         self._strangers: dict[_Connection, asyncio.TimerHandle] = {}
         self._server: Listener | None = None
+        self.tls: NodeTls | None = None
         self._access: Callable[[], Mapping[str, Access]] = dict
         self.patience = Patience(limits)
         # Clients that have sent much, in the order of their next turns.
@@ -292,7 +295,7 @@ class ClientFront:
 
         access: the access list. While it is empty, nobody gets in without a certificate.
         """
-        self._access = access
+        self._access, self.tls = access, tls
         context = None if tls is None else lambda: tls.accepting_tokens if access() else tls.accepting_clients
         self._server = await listen(self.connect, address, key="client", tls=context)
         self._look()

@@ -273,6 +273,13 @@ class UsageInfo(Struct, frozen=True):
     written_bytes: int
 
 
+class ExpiringClient(Struct, frozen=True):
+    """A client whose certificate, as the node saw it last, has less than 30 days left."""
+
+    client: str
+    left_s: float
+
+
 class NodeStatus(Struct, frozen=True, kw_only=True):
     """How a node sees itself and the cluster. The indexes are log indexes; see the Raft paper for their meaning.
 
@@ -332,8 +339,14 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_compiled: bool = False
     usage: UsageInfo | None = None
     restored_to: str = ""
+    expiring_clients: list[ExpiringClient] = []
     data_directory: str
     pid: int
+
+    @property
+    def leads(self) -> bool:
+        """Whether it leads with a majority behind it: an isolated node may still believe that it leads."""
+        return self.is_ready and self.has_quorum
 
 
 class MemberInfo(Struct, frozen=True):

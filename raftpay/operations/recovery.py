@@ -10,6 +10,7 @@ class ShippingInfo(Struct, frozen=True):
     problem: why it is stalled, or "".
     has_caught_up: False if that has not been so since the node started; behind_s then counts from its start.
     damage: a damaged object that this node has found there and cannot replace, or "".
+    failure: why this node has been unable to back up for some seconds, even if that is not its task; or "".
     """
 
     is_shipping: bool
@@ -17,6 +18,7 @@ class ShippingInfo(Struct, frozen=True):
     problem: str
     has_caught_up: bool = True
     damage: str = ""
+    failure: str = ""
 
 
 class EpochInfo(Struct, frozen=True):
@@ -66,9 +68,12 @@ class FollowingInfo(Struct, frozen=True):
     """A standby. source: the backup that it follows. index: the last entry of that log in its books.
 
     time: when that was backed up, 0 if unknown: only the leader knows. problem: why it stands still, or "".
+    is_orphaned: another cluster has replaced the one that it follows. has_other_cas: than that cluster trusts.
     """
 
     source: str
     index: int
     time: int
     problem: str
+    is_orphaned: bool = False
+    has_other_cas: bool = False

@@ -8,6 +8,7 @@
 | key/ | the public key for which everything here is encrypted |
 | history/ | the sealed files that snapshots name, of all clusters |
 | end-CLUSTER-FOUNDING/ | its successor and its leases (heirs.py) |
+| trust-CLUSTER-FOUNDING/ | which CAs it trusts (trust.py) |
 | verified-CLUSTER-FOUNDING/ | when the ledger was rebuilt, and up to which entry |
 
 A committed entry is the same on every node, so all nodes of one founding of a cluster write one log. A state has the
@@ -43,7 +44,7 @@ from raftpay.storage.snapshots import FOLDER as SNAPSHOTS
 from raftpay.storage.snapshots import snapshot_name
 
 HISTORY: Final = "history"
-_KEY: Final = "key/recipient"
+KEY: Final = "key/recipient"
 _NO_KEY: Final = "no key"
 _READ_AT_ONCE: Final = 8
 # The newest snapshot is in one of so many newest states, whichever nodes took them.
@@ -76,14 +77,14 @@ class Backups:
         Sealed files are stored once, for the first key: with two, neither identity could restore.
         """
         own = str(self.objects.keys.recipient or _NO_KEY).encode()
-        if (found := self.store.get(_KEY)) is None:
-            self.store.put_new(_KEY, own)
-            found = self.store.get(_KEY) or b""
+        if (found := self.store.get(KEY)) is None:
+            self.store.put_new(KEY, own)
+            found = self.store.get(KEY) or b""
         if found != own and (_RECIPIENT.fullmatch(found) or not self._has_signed()):
             raise ConfigError(
-                f"the backups in this target are encrypted for {found.decode(errors='replace')} ({_KEY} says so), "
+                f"the backups in this target are encrypted for {found.decode(errors='replace')} ({KEY} says so), "
                 f"and this one would be for {own.decode()}. Name their key file under [backup] in the cluster file. "
-                f"If nothing has been backed up there yet, remove {_KEY}"
+                f"If nothing has been backed up there yet, remove {KEY}"
             )
 
     def _has_signed(self) -> bool:

@@ -30,13 +30,16 @@ from raftpay.recovery.heirs import Succession, line_of
 from raftpay.recovery.inheriting import lease_of, replaced
 from raftpay.recovery.lanes import Lane, rest
 from raftpay.recovery.outside import Outside
+from raftpay.recovery.trust import Trust
 from raftpay.replica.epochs import encode_followed, is_known
 from raftpay.replica.replica import Replica
+from raftpay.storage.background import pause
 from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")
 
 _INTERVAL_S: Final = 1.0
+_SURVEY_ROUNDS: Final = 5
 # An idle cluster logs something every ten seconds.
 _AGE_S_MAX: Final = 15.0
 _SILENCE_S_MAX: Final = 60.0
@@ -53,7 +56,7 @@ class Following:
     _complete_s: at that moment the books had everything that was backed up.
     _claimed_s: since then this cluster is the heir of the other one; None if this node does not know that.
     _problem: why it does not go on, or "". _damaged: the names of blocks that could not be read.
-    _link: an index, and the link of the other log after it.
+    _link: an index, and the link of the other log after it. _round_s: when the last attempt to catch up began.
     """
 
     def __init__(self, replica: Replica, cluster_id: str, config: StandbyConfig, outside: Outside) -> None:
@@ -65,10 +68,14 @@ class Following:
         self._claimed_s: float | None = None
         self._backups: Backups | None = None
         self._lane = Lane(replica, outside.threads)
-        self._has_stopped = False
+        self._surveying = Lane(replica, outside.threads)
+        self._has_stopped = self._is_orphaned = self._has_other_cas = False
+        self._round_s = self._now_s()
 
     def start(self) -> None:
         self._lane.begin(self._run())
+        wait = partial(pause, _SURVEY_ROUNDS * _INTERVAL_S)
+        self._surveying.begin(self._surveying.repeat("cannot look for a successor", self._survey, wait))
 
     @property
     def info(self) -> FollowingInfo | None:
@@ -78,7 +85,24 @@ class Following:
         problem, age_s = self._problem, self._age_s()
         if not problem and self._time_ns and age_s > _SILENCE_S_MAX:
             problem = f"nothing has been backed up for {age_s:.0f} s: is the first cluster running, and its backup?"
-        return FollowingInfo(self._config.source, self._replica.machine.epoch.index, self._time_ns, problem)
+        if not problem and not self._time_ns and self._now_s() - self._round_s > _SILENCE_S_MAX:
+            problem = "the source does not answer"
+        if self._is_orphaned:
+            problem = "another cluster has replaced the one that it follows: restore this standby anew"
+        index, problem = self._replica.machine.epoch.index, problem or self._surveying.lasting_problem
+        return FollowingInfo(self._config.source, index, self._time_ns, problem, self._is_orphaned, self._has_other_cas)
+
+    async def _survey(self) -> None:
+        """Find out whether this standby could still take over, and serve the same clients."""
+        raft, origin_id = self._replica.raft, self._replica.machine.epoch.origin_id
+        own, cas = raft.founding_id, "" if raft.options.tls is None else raft.options.tls.cas_fingerprint
+
+        def look() -> tuple[bool, bool]:
+            place = self._open().store, self._cluster_id, origin_id
+            return line_of(*place)[-1] not in (origin_id, own), Trust(*place).differs_from(cas)
+
+        if raft.is_ready and not self._has_taken_over():
+            self._is_orphaned, self._has_other_cas = await self._surveying.run(look)
 
     def _has_taken_over(self) -> bool:
         """Also if another has since; a copy never follows. An empty disk has open books too, until it is filled."""
@@ -87,6 +111,7 @@ class Following:
 
     async def stop(self) -> None:
         await self._lane.stop()
+        await self._surveying.stop()
 
     async def take_over(self, *, accepts_loss: bool) -> None:
         """Make this cluster the heir of the other one, whose books are closed then. Returns once these books may be
@@ -172,7 +197,7 @@ class Following:
         return not self._problem and (is_new or self._claimed_s is not None)
 
     async def _try_catch_up(self) -> None:
-        started_s = self._now_s()
+        self._round_s = started_s = self._now_s()
         try:
             if self._replica.raft.role == "leader":
                 await self._catch_up()

@@ -15,6 +15,7 @@ from raftpay.log import log_line
 from raftpay.recovery.backups import SavedState, SnapshotObject
 from raftpay.recovery.blocks import PAGE, Block, by_first, gaps, last_fork, link_at
 from raftpay.recovery.expiring import expire
+from raftpay.recovery.keys import Keys
 from raftpay.recovery.lanes import Lane
 from raftpay.recovery.taking import files_of, lacking, put_files, stored_pieces
 from raftpay.recovery.target import READ_BYTES_MAX, Target
@@ -66,17 +67,18 @@ class Keeping:
     def __init__(self, target: Target, name: str, progress: Progress) -> None:
         self._target, self._name, self._progress, self._replica = target, name, progress, target.replica
         self._now_s = asyncio.get_running_loop().time
-        self._lane, self._expiry = (Lane(target.replica, target.outside.threads) for _ in range(2))
+        self._lane, self._expiry, self._rehearsal = (Lane(target.replica, target.outside.threads) for _ in range(3))
         self.broken_s = self._failing_s = math.inf
         self._state: SavedState | None = None
         self._files: Mapping[str, StateFile] = {}
         self._state_due_s = self._check_due_s = self._expire_due_s = 0.0
         self._checked = self._skipped = self._debt_bytes = 0
         self._damaged: set[str] = set()
-        self._read_back = self.damage = ""
+        self._read_back = self.damage = self._noted_cas = ""
 
     def start(self) -> None:
         self._lane.begin(self._lane.repeat("backup cannot be restored", self._round, self._wait))
+        self._rehearsal.begin(self._rehearsal.repeat("cannot back up", self._rehearse, partial(pause, _SETTLED_S)))
         if self._target.config.keep_days is not None:
             self._expiry.begin(self._expiry.repeat("old backups stay", self._expire, self._wait_to_expire))
 
@@ -90,6 +92,11 @@ class Keeping:
     async def stop(self) -> None:
         await self._lane.stop()
         await self._expiry.stop()
+        await self._rehearsal.stop()
+
+    @property
+    def failure(self) -> str:
+        return self._lane.lasting_problem or self._rehearsal.lasting_problem
 
     @property
     def problem(self) -> str:
@@ -281,6 +288,19 @@ class Keeping:
             f"another cluster writes its log into this backup, at entry {index:,}: it runs on copies of this cluster's "
             "disks. Find it and stop it, and the backup repairs itself"
         )
+
+    async def _rehearse(self) -> None:
+        """Find out before it matters whether this node could ship, and tell standbys which CAs they need."""
+        target, tls = self._target, self._replica.raft.options.tls
+        if not target.is_used:
+            if target.config.key is not None and not self._replica.machine.epoch.is_copy:
+                await self._rehearsal.run(partial(Keys.load, target.config.key))
+        elif not self.is_proven:
+            self._noted_cas = ""
+            await self._rehearsal.run(target.check_writable)
+        elif tls is not None and (cas := tls.cas_fingerprint) != self._noted_cas:
+            await self._rehearsal.run(lambda: target.trust().note(cas))
+            self._noted_cas = cas
 
     async def _expire(self) -> None:
         target, days = self._target, self._target.config.keep_days

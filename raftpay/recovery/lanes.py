@@ -14,6 +14,8 @@ from raftpay.storage.background import Background, StepRunnerOf, pause
 logger = logging.getLogger("raftpay.node")
 
 _STEP_S: Final = 0.05
+# A store may fail for a moment.
+_LASTING_S: Final = 5.0
 
 T = TypeVar("T")
 
@@ -36,6 +38,11 @@ class Lane:
         self._background = Background(replica.disk, self._thread, 0)
         self._tasks: list[asyncio.Task[None]] = []
         self.problem = ""
+        self._now_s, self._failed_s = asyncio.get_running_loop().time, 0.0
+
+    @property
+    def lasting_problem(self) -> str:
+        return self.problem if self._now_s() - self._failed_s > _LASTING_S else ""
 
     async def run(self, work: Callable[[], T]) -> T:
         """The result of work that waits for the store. Raises StorageError."""
@@ -68,6 +75,7 @@ class Lane:
                     self.problem = ""
                 except StorageError as error:
                     if not self.problem:
+                        self._failed_s = self._now_s()
                         log_line(logger, logging.WARNING, what, error=str(error))
                     self.problem = str(error)
                     if isinstance(error, DamagedFileError):

@@ -98,7 +98,8 @@ class Shipping:
         is_shipping = self._target.is_used and (self._place() == 0 or self._is_standing_in)
         behind_s = self._now_s() - min(self._complete_s, self._keeping.broken_s)
         problem = self.problem or self._keeping.problem
-        return ShippingInfo(is_shipping, behind_s, problem, self._has_caught_up, self._keeping.damage)
+        failure = self._lane.lasting_problem or self._keeping.failure
+        return ShippingInfo(is_shipping, behind_s, problem, self._has_caught_up, self._keeping.damage, failure)
 
     @property
     def shipped_index(self) -> int:

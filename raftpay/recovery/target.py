@@ -7,11 +7,12 @@ from typing import Final
 
 from raftpay.config import BackupConfig
 from raftpay.errors import StorageError
-from raftpay.recovery.backups import Backups, open_backups, open_to_write
+from raftpay.recovery.backups import KEY, Backups, open_backups, open_to_write
 from raftpay.recovery.blocks import Block, Log, link_at
 from raftpay.recovery.heirs import Succession
 from raftpay.recovery.lanes import Lane
 from raftpay.recovery.outside import Outside
+from raftpay.recovery.trust import Trust
 from raftpay.replica.replica import Replica
 from raftpay.storage.files import finish, read_whole, write_file
 from raftpay.storage.journal import Entry
@@ -51,6 +52,14 @@ class Target:
             open_to_write(self.config.target, self.config.key, self.outside)
             self._may_write = True
         return backups
+
+    def check_writable(self) -> None:
+        """Once another node has bound its key: one whose turn it is not must not decide which key that is."""
+        if not self._may_write and self.open().store.has(KEY):
+            self.open_to_write()
+
+    def trust(self) -> Trust:
+        return Trust(self.open().store, self.cluster_id, self.replica.raft.founding_id)
 
     def log(self) -> Log:
         return self.open().log(self.cluster_id, self.replica.raft.founding_id)

@@ -8,7 +8,16 @@ from msgspec.structs import replace
 import raftpay
 from raftpay import native
 from raftpay.config import ClusterConfig
-from raftpay.operations import FollowingInfo, MemberInfo, MemberList, NodeStatus, PeerInfo, ShippingInfo, UsageInfo
+from raftpay.operations import (
+    ExpiringClient,
+    FollowingInfo,
+    MemberInfo,
+    MemberList,
+    NodeStatus,
+    PeerInfo,
+    ShippingInfo,
+    UsageInfo,
+)
 from raftpay.replica.replica import Replica
 from raftpay.service.openings import described
 from raftpay.service.protection import Protection
@@ -103,6 +112,11 @@ class Overview:
             is_compiled=native.IS_COMPILED,
             usage=UsageInfo(time.process_time(), raft.sent_bytes, RealFile.written_bytes),
             restored_to=self._restored_to,
+            expiring_clients=[
+                ExpiringClient(name, left_s)
+                for left_s, name in ([] if tls is None else tls.expiring_clients())
+                if name not in ledger.access or ledger.access[name].role
+            ],
             data_directory=str(self._config.nodes[self._name].data),
             pid=os.getpid(),
         )

@@ -10,7 +10,9 @@ and for nodes `clients-ca.crt`.
 
 import _ssl
 import asyncio
+import hashlib
 import ssl
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,6 +25,11 @@ NODES_CA: Final = "nodes-ca"
 CLIENTS_CA: Final = "clients-ca"
 # In every node's certificate: a client accepts any node.
 ANY_NODE: Final = "node.raftpay"
+# Certificates are renewed by people.
+EXPIRY_WARNING_S: Final = 30 * 86_400
+_EXPIRING_CLIENTS_MAX: Final = 32
+# If nobody has missed a certificate for so long, it is not needed.
+_EXPIRED_S_MAX: Final = 86_400
 
 # What an alert, or the other side's bytes, mean; by OpenSSL's names.
 _REASONS: Final = {
@@ -120,6 +127,7 @@ class NodeTls:
     """The certificates of a running node. They are replaced together, and only after they have been tested.
 
     expires_s: when the first certificate that needs replacing expires, in seconds since the epoch.
+    cas_fingerprint: equal on nodes that trust the same CAs.
     """
 
     def __init__(self, cluster_id: str, node: str, certificate: Path) -> None:
@@ -127,6 +135,8 @@ class NodeTls:
         self._cluster_id, self._node, self._certificate = cluster_id, node, certificate
         # All that connections may still rely on.
         self._contexts: WeakSet[Context] = WeakSet()
+        # When the certificate expires that each client has shown last. Only the CA can add a name.
+        self._clients: dict[str, float] = {}
         self.reload()
 
     def reload(self) -> int:
@@ -148,7 +158,20 @@ class NodeTls:
         self._dialling, self.accepting_peers = dialling, peers
         self.accepting_clients, self.accepting_tokens = clients, tokens
         self._contexts.update((dialling, peers, clients, tokens))
-        return self._close_distrusted(set(clients.get_ca_certs(binary_form=True)))
+        trusted = set(clients.get_ca_certs(binary_form=True))
+        self.cas_fingerprint = hashlib.sha256(b"".join(sorted(trusted))).hexdigest()
+        return self._close_distrusted(trusted)
+
+    def note_client(self, name: str, not_after: str) -> None:
+        """A client has shown a certificate that is valid until then."""
+        self._clients[name] = ssl.cert_time_to_seconds(not_after)
+
+    def expiring_clients(self) -> list[tuple[float, str]]:
+        """The seconds left and the name for the first few of those that need renewing."""
+        now_s = time.time()
+        self._clients = {name: end_s for name, end_s in self._clients.items() if now_s - end_s < _EXPIRED_S_MAX}
+        soon = [(end_s - now_s, name) for name, end_s in self._clients.items() if end_s - now_s < EXPIRY_WARNING_S]
+        return sorted(soon)[:_EXPIRING_CLIENTS_MAX]
 
     def _close_distrusted(self, trusted: set[bytes]) -> int:
         """The certificates themselves are not judged again: one of a dropped CA has had to be replaced before."""
