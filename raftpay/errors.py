@@ -28,7 +28,7 @@ RaftpayError
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
     └── Rejected             the same, but sending it again will not help
         ├── BooksRestored    the ledger was restored since this client began: payments may be missing
-        └── CursorLost       a cursor from before a restore, or from another ledger
+        └── CursorLost       the cursor of a lost event, or of another ledger
 """
 
 
@@ -209,9 +209,15 @@ class BooksRestored(Rejected):
 
 
 class CursorLost(Rejected):
-    """The cursor belongs to another ledger, or to this one before it was restored: what you read may no longer be true.
+    """The cursor belongs to another ledger, or to what this one lost in a restore: what you read may no longer be true.
 
-    Read again from the start, and compare that with what you have.
+    rewind_to, sequence: the cursor and the number of the last event that survived. Undo the events with greater
+        numbers, and continue after that cursor. If `rewind_to` is "", no such place is known: check that this is the
+        right ledger, read it again from the start, and compare that with what you have.
     """
 
     code = "cursor"
+
+    def __init__(self, *args: object, code: str = "", field: str = "", rewind_to: str = "", sequence: int = 0) -> None:
+        super().__init__(*args, code=code, field=field)
+        self.rewind_to, self.sequence = rewind_to, sequence

@@ -302,6 +302,8 @@ class Effort:
             return Rejected(told, code="unsupported")
         # As the caller knows it.
         field = re.sub("^events", self.method.removeprefix("create_"), error.field)
+        if isinstance(error.rewind, tuple):
+            return CursorLost(told, field=field, rewind_to=error.rewind[0], sequence=error.rewind[1])
         return (CursorLost if error.reason == CursorLost.code else Rejected)(told, code=error.reason, field=field)
 
     def failed_ahead(self, error: RpcError | None) -> None:

@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown, RaftpayError, Rejected
+from raftpay.errors import ClientError, CursorLost, NotCommitted, OutcomeUnknown, RaftpayError, Rejected
 from raftpay.ledger import Result, ResultClass
 
 PROBLEM_JSON: Final = "application/problem+json"
@@ -46,6 +46,10 @@ class Problem(Struct, kw_only=True, omit_defaults=True):
     field: Annotated[str, Meta(description="The parameter or body field at fault, if known.")] = ""
     reason: Annotated[str, Meta(description="With `id_already_failed`: the code of the first refusal.")] = ""
     iso_reason: Annotated[str, Meta(description="The ISO 20022 status reason, if one fits.")] = ""
+    rewind_to: Annotated[str, Meta(description="With `cursor`, if known: continue after this cursor.")] = ""
+    sequence: Annotated[int | None, Meta(description="With `rewind_to`: first undo the events with a greater one.")] = (
+        None
+    )
 
 
 # The gateway's own errors: status, happened, retry.
@@ -126,5 +130,9 @@ def problem_of(error: ClientError) -> ProblemError:
         return refused
     if isinstance(error, NotCommitted):
         return problem("unavailable", f"{error.args[0]}. Send the same request again")
+    if isinstance(error, CursorLost) and error.rewind_to:
+        lost = problem(error.code, str(error), field=error.field)
+        lost.problem.rewind_to, lost.problem.sequence = error.rewind_to, error.sequence
+        return lost
     assert isinstance(error, Rejected)
     return problem(error.code if error.code in KINDS else "field", str(error), field=error.field)

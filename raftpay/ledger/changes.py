@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from raftpay.ledger.books import Books
+from raftpay.ledger.cursors import Lineages, Position
 from raftpay.ledger.history import History
 from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.notes import NoteKind, details
@@ -82,13 +83,6 @@ class RecordedAct(NamedTuple):
         return words[1] if words[0] in _VERBS else ""
 
 
-class Position(NamedTuple):
-    """A place between two events: the next row, and the next account."""
-
-    row: int
-    account: int
-
-
 class Changes:
     """Holds nothing but the books and the ways to read them."""
 
@@ -127,17 +121,20 @@ class Changes:
     def is_end(self, position: Position) -> bool:
         return position.row == self.extent.row and not self._is_account_next(position, ())
 
-    def page(self, at: Position, *, limit: int, timeline: str, prefix: str = "", since: int = 0) -> Slices[ChangePage]:
-        """The events from this position on. timeline: what cursors begin with. prefix: of the accounts to show.
+    def page(
+        self, at: Position, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
+    ) -> Slices[ChangePage]:
+        """The events from this position on, all of one lineage. prefix: of the accounts to show.
 
         since: skip those before the first one of this time. While there is none, the page's cursor ends with it.
         """
-        page = _Page(self, at, timeline=timeline, prefix=prefix)
+        lineage, end = lineages.after(sum(at))
+        page = _Page(self, at, timeline=f"{lineage}-", prefix=prefix)
         chains: deque[list[BalancedRow]] = deque()
         holds: dict[int, Movement] = {}
         limit, last = min(limit, ITEMS_PER_PAGE_MAX), sum(at) + EVENTS_PER_PAGE_MAX
         while len(page.items) < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
-            if self.is_end(page.at):
+            if self.is_end(page.at) or page.at == end:
                 break
             if not chains and page.at.row < self.extent.row:
                 chains = yield from self._chains(page.at.row, limit)
@@ -150,7 +147,8 @@ class Changes:
                 since = 0
             elif since:
                 page.items.clear()
-        return ChangePage(page.items, f"{page.cursor}@{since}" if since else page.cursor, self.is_end(page.at))
+        cursor = lineages.cursor_at(page.at)
+        return ChangePage(page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at))
 
     def _chains(self, first: int, count: int) -> Slices[deque[list[BalancedRow]]]:
         """Some rows from this one on, as whole chains. Most chains are a single row."""

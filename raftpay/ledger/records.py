@@ -189,8 +189,8 @@ class Page(Struct, Generic[Item], frozen=True):
 class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     """One event of the ledger. It is the same on every node, and never changes.
 
-    sequence: 1 for the ledger's first event, then without a gap.
-    cursor: pass it as `after` to continue with the next event.
+    sequence: 1 for the ledger's first event, then without a gap. After a `Loss`, those of lost events are reused.
+    cursor: pass it as `after` to continue with the next event. No other event ever has it.
     kind: one of the following. Skip those that you do not know: later releases may add some.
         `account.opened`: `account` as it was opened.
         `account.frozen`, `account.unfrozen`: `account_id` and its `currency`.
@@ -222,16 +222,33 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     act: str = ""
 
 
-class ChangePage(Struct, frozen=True):
+class Loss(Struct, frozen=True):
+    """A restore, promotion or recovery. Events that came after `rewind_to` are gone, and new ones get their numbers.
+
+    rewind_to, sequence: the cursor and the number of the last event that survived.
+    time: payments after it may have been lost; nanoseconds since the epoch.
+    lineage: what the cursors of later events begin with. No other loss has the same.
+    """
+
+    rewind_to: str
+    sequence: int
+    time: int
+    lineage: str
+
+
+class ChangePage(Struct, frozen=True, omit_defaults=True):
     """Consecutive events. A page never ends inside a chain or transaction, so it may hold more than the limit.
 
     cursor: where to continue. It is never empty, and may move although there are no items.
     is_end: there were no further events.
+    losses: all that the ledger has had, the oldest first. is_copy: it is a test copy, and its events are not real.
     """
 
     items: list[Change]
     cursor: str
     is_end: bool
+    losses: list[Loss] = []
+    is_copy: bool = False
 
 
 class AccountQuery(Struct, frozen=True, forbid_unknown_fields=True):

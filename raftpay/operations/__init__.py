@@ -38,6 +38,8 @@ from raftpay.operations.recovery import FollowingInfo as FollowingInfo
 from raftpay.operations.recovery import Opening as Opening
 from raftpay.operations.recovery import Predecessor as Predecessor
 from raftpay.operations.recovery import ShippingInfo as ShippingInfo
+from raftpay.operations.recovery import Standing as Standing
+from raftpay.operations.recovery import Welcome as Welcome
 
 # Linearizable reads see every write that was answered before they were sent; local ones see what the node knows. A
 # number of seconds: the answer may lack only writes that were answered less than so long before.
@@ -294,6 +296,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     clock_offset_s: how far its machine's clock is ahead of the cluster's time; None if unknown.
     clock_error_max_s: from the cluster file; a clock that is off by more than half of it is wrong.
     scrub: the damage found on its disk. founding_id: the bootstrap id of its data, 0 for none.
+    standing: of its ledger: `live`, `unconfirmed` (the backup target may name a successor), `unopened`, `fenced` (its
+        lease has ended), `leaderless`, `standby` or `closed`; "" from a node of an older release.
     waits_for: what keeps it from taking part and what to do, "" if nothing does.
     refusal: why it takes no payments although it leads an open ledger, and what to do; "" if it does, or does not lead.
     certificate_expires_s: when its certificate or its CA expires, in seconds since the epoch; None without TLS.
@@ -331,6 +335,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     scrub: ScrubInfo = msgspec.field(default_factory=ScrubInfo)
     founding_id: int = 0
     epoch: EpochInfo = EpochInfo()
+    standing: str = ""
     waits_for: str = ""
     refusal: str = ""
     certificate_expires_s: float | None = None
@@ -535,7 +540,7 @@ class Operations:
     )
     greet = Query(
         Greeting,
-        EpochInfo,
+        Welcome,
         Role.MONITOR,
         "Sends the lineage that the client knows, and returns that of this ledger. If they differ, writes on this "
         "connection are refused (`restored`).",

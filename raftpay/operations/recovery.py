@@ -1,6 +1,11 @@
 """The replies about backups, restores and standbys."""
 
+from typing import Literal
+
 from msgspec import Struct
+
+# How far a node speaks for the live ledger, the best first. Replies have it as a string: later releases may add some.
+Standing = Literal["live", "unconfirmed", "unopened", "fenced", "leaderless", "standby", "closed"]
 
 
 class ShippingInfo(Struct, frozen=True):
@@ -38,6 +43,20 @@ class EpochInfo(Struct, frozen=True):
     is_ended: bool = False
     origin_id: int = 0
     is_copy: bool = False
+
+
+class Welcome(EpochInfo, frozen=True):
+    """The reply to a greeting: the fields of EpochInfo, and what a client needs to find the live ledger.
+
+    standing, founding_id, members_index: as in NodeStatus. members: their client addresses.
+    ancestors: the bootstrap ids of the clusters that its ledger comes from. An older release sends none of these.
+    """
+
+    standing: str = ""
+    founding_id: int = 0
+    ancestors: tuple[int, ...] = ()
+    members_index: int = 0
+    members: tuple[str, ...] = ()
 
 
 class Predecessor(Struct, frozen=True, kw_only=True):

@@ -324,7 +324,9 @@ class Engine:
 
     def _on_read_index(self, peer: str, message: ReadIndex) -> None:
         if self.may_answer:
-            self._confirm_read(lambda index: self._send(peer, ReadIndexReply(message.number, index)))
+            self._confirm_read(
+                lambda index: self._send(peer, ReadIndexReply(message.number, index, self.reads.is_fenced()))
+            )
         else:
             self._send(peer, ReadIndexReply(message.number, 0))
 
@@ -363,7 +365,7 @@ class Engine:
             case ReadIndex():
                 self._on_read_index(peer, message)
             case ReadIndexReply():
-                self.reads.answered(message.number, message.read_index, self.applied_index)
+                self.reads.answered(message.number, message.read_index, self.applied_index, is_fenced=message.is_fenced)
             case SnapshotOffer():
                 self._on_snapshot_offer(peer, message)
             case Founding():

@@ -224,10 +224,14 @@ class ReadIndex(Struct, frozen=True, array_like=True, tag=10):
 
 
 class ReadIndexReply(Struct, frozen=True, array_like=True, tag=11):
-    """read_index: the leader's commit index when asked, with its leadership confirmed since; 0: it does not lead."""
+    """read_index: the leader's commit index when asked, with its leadership confirmed since; 0: it does not lead.
+
+    is_fenced: another cluster may have newer state than this one.
+    """
 
     number: Count
     read_index: Count
+    is_fenced: bool = False
 
 
 # SHA-256.

@@ -31,6 +31,7 @@ from raftpay.raft.members import Members
 from raftpay.raft.messages import HeartbeatReply, Hello, Message, Ping, Pong
 from raftpay.raft.notes import Notes
 from raftpay.raft.options import RaftOptions
+from raftpay.raft.reads import Reads
 from raftpay.raft.snapshots import Snapshots
 from raftpay.raft.state_machine import Applying, SnapshotOptions, SnapshotParts
 from raftpay.raft.transport import Links, PeerEvents, PeerTransport, version_problem
@@ -293,6 +294,10 @@ class RaftNode:
             PeerStatus(name, name in membership.other_voters, name in engine.stock.reached, engine.match_index(name))
             for name in membership.others
         ]
+
+    @property
+    def reads(self) -> Reads:
+        return self._engine.reads
 
     @property
     def notes(self) -> Notes:

@@ -30,6 +30,9 @@ class Reads:
         self._number = first_number
         # Confirmed, but not yet applied here.
         self._unapplied: list[tuple[int, ReadDone]] = []
+        # Whether another cluster may have newer state; set by whoever knows. And what it said of the last read index.
+        self.is_fenced: Callable[[], bool] = lambda: False
+        self.was_fenced = False
 
     @property
     def is_waiting(self) -> bool:
@@ -42,14 +45,16 @@ class Reads:
         self._asked[self._number] = done
         return self._number
 
-    def answered(self, number: int, read_index: int, applied_index: int) -> None:
+    def answered(self, number: int, read_index: int, applied_index: int, *, is_fenced: bool = False) -> None:
         """Handle the leader's reply to one of our questions."""
         done = self._asked.pop(number, None)
         if done is None:
             return
         if read_index == 0:
             done(NotLeaderError(None))
-        elif applied_index >= read_index:
+            return
+        self.was_fenced = is_fenced
+        if applied_index >= read_index:
             done(None)
         else:
             self._unapplied.append((read_index, done))
@@ -59,6 +64,7 @@ class Reads:
         self._unconfirmed.append((round_, read_index, confirmed))
 
     def wait_applied(self, read_index: int, done: ReadDone) -> None:
+        self.was_fenced = self.is_fenced()
         self._unapplied.append((read_index, done))
 
     def advance(self, confirmed_round: int, applied_index: int) -> None:

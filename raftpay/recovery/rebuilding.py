@@ -13,6 +13,7 @@ from raftpay.archive.chain import DERIVED_FOLDER
 from raftpay.archive.deriving import derive_all
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.ledger import Ledger
+from raftpay.ledger.cursors import Position
 from raftpay.ledger.window import WindowSizes
 from raftpay.raft.entries import MEMBERS
 from raftpay.recovery.backups import Backups, History, Recipe, SnapshotObject
@@ -37,6 +38,7 @@ class Rebuilt:
 
     complete_until: ledger time; nothing that was acknowledged up to then is missing.
     members: the last configuration in the backup, encoded; b"" if unknown.
+    committed_end: after the last event that is known to be committed, if there may be others.
     """
 
     cluster_id: str
@@ -46,6 +48,7 @@ class Rebuilt:
     complete_until: int
     replica: Replica
     members: bytes = b""
+    committed_end: Position | None = None
 
 
 @contextmanager

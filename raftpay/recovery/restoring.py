@@ -139,7 +139,7 @@ def fill(
         # A node that loses its disk begins there too: it would get the log after that, but not the epoch.
         raise Rejected("the backup has no log entries yet, so there is nothing to restore. Wait a few seconds")
     founding = founding_id(encode_members(members))
-    machine = books.replica.machine
+    machine, end = books.replica.machine, books.replica.ledger.changes.end
     machine.epoch = machine.epoch.restored(
         books.founding_id,
         # A standby follows the old books, and lacks nothing yet.
@@ -147,6 +147,7 @@ def fill(
         index=books.index,
         time=books.complete_until,
         is_copy=is_copy,
+        fork=None if is_standby or end is None else books.committed_end or end,
     )
     snapshot = _write_snapshot(books, members)
     for name, disk in disks.items():

@@ -42,7 +42,7 @@ class Fence:
 
     _looked_s: with a lease, when the last good look began; without, when the last one ended, if any was ever good.
     _looking_s: when the look began that is under way. _term, _term_s: of the last look, and of the first in that term.
-    _heir: the successor, once seen. _is_over: a successor has been seen, even if its name was damaged.
+    _heir: the successor, once seen. is_over: a successor has been seen, even if its name was damaged.
     """
 
     def __init__(self, target: Target, shipping: Shipping) -> None:
@@ -52,7 +52,7 @@ class Fence:
         self._now_s = asyncio.get_running_loop().time
         self._looked_s, self._looking_s = -math.inf, math.inf
         self._term, self._term_s = 0, math.inf
-        self._heir, self._is_over = 0, False
+        self._heir, self.is_over = 0, False
         self._lane = Lane(target.replica, target.outside.threads)
 
     def start(self, end: Callable[[int], None]) -> None:
@@ -66,7 +66,7 @@ class Fence:
         await self._lane.stop()
 
     def may_acknowledge(self) -> bool:
-        if self._is_over or not self._shipping.is_confirmed:
+        if self.is_over or not self._shipping.is_confirmed:
             return self._machine.epoch.is_copy
         now_s = self._now_s()
         if self._lease_s:
@@ -74,11 +74,19 @@ class Fence:
         return now_s < self._looked_s + _FRESH_S or (self._looked_s > -math.inf and now_s > self._looking_s + _ANSWER_S)
 
     @property
+    def has_looked(self) -> bool:
+        return self._looked_s > -math.inf or self.is_over
+
+    @property
+    def is_fenced(self) -> bool:
+        return (self.is_over or bool(self._lease_s)) and not self.may_acknowledge()
+
+    @property
     def refusal(self) -> str:
         """Why this leader may not acknowledge, and what to do; "" if it may, or is about to find out."""
         if self.may_acknowledge():
             return ""
-        if self._is_over:
+        if self.is_over:
             return self._lane.problem or "another cluster has taken over this ledger: use the addresses of its nodes"
         if self._shipping.fork:
             return self._shipping.fork
@@ -101,8 +109,7 @@ class Fence:
 
     def _is_due(self) -> bool:
         """A follower looks once, so that it can lead later while the target is away."""
-        has_looked = self._looked_s > -math.inf or self._is_over
-        return self._target.is_used and self._machine.epoch.is_open and (self._leads() or not has_looked)
+        return self._target.is_used and self._machine.epoch.is_open and (self._leads() or not self.has_looked)
 
     def _is_awaited(self) -> bool:
         return self._is_due() and self._term != self._raft.term
@@ -127,13 +134,13 @@ class Fence:
         try:
             self._heir = await self._lane.run(look)
         except StorageError as error:
-            self._is_over = self._is_over or isinstance(error, CorruptionError)
+            self.is_over = self.is_over or isinstance(error, CorruptionError)
             if not self._lease_s and self._looked_s > -math.inf:
                 self._looked_s = self._now_s()
             raise
         finally:
             self._looking_s = math.inf
-        self._looked_s, self._is_over = started_s if self._lease_s else self._now_s(), self._heir != 0
+        self._looked_s, self.is_over = started_s if self._lease_s else self._now_s(), self._heir != 0
         if self._heir:
             log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._heir:x}")
 
@@ -141,5 +148,5 @@ class Fence:
         """Another node may reach the target. This is a task of its own because a look may hang."""
         while True:
             await pause(interval_s)
-            if self._leads() and not self._is_over and not self._shipping.fork and self.refusal:
+            if self._leads() and not self.is_over and not self._shipping.fork and self.refusal:
                 self._raft.cannot_serve("the backup target is out of reach")

@@ -158,9 +158,19 @@ def surviving_books(found: Survey, sizes: WindowSizes) -> Iterator[Rebuilt]:
         for entry in entries_between(replica.journal, start + 1, found.committed_index):
             apply_entry(entry, replica.machine)
         complete_until = _last_transfer_time(replica.ledger)
+        # The lost majority may have committed other entries in place of the next ones, and readers have seen those.
+        end = replica.ledger.changes.end or replica.ledger.changes.start
         for entry in entries_between(replica.journal, max(start, found.committed_index) + 1, best.last_index):
             apply_entry(entry, replica.machine)
-        yield Rebuilt(found.cluster_id, found.founding_id, best.last_index, best.last_term, complete_until, replica)
+        yield Rebuilt(
+            found.cluster_id,
+            found.founding_id,
+            best.last_index,
+            best.last_term,
+            complete_until,
+            replica,
+            committed_end=end,
+        )
     finally:
         replica.close()
 

@@ -6,6 +6,7 @@ cluster as for the one that was backed up. It says whether the books are open. C
 command changes them, and no time passes in them: so no hold expires before somebody has looked.
 """
 
+from itertools import pairwise
 from typing import Final
 
 import msgspec
@@ -13,6 +14,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.errors import CorruptionError
+from raftpay.ledger import Loss
+from raftpay.ledger.cursors import Lineages, Position
 from raftpay.raft.entries import REGULAR
 
 # In place of a command's version. Releases that know no epochs stop at such an entry rather than skip it.
@@ -31,6 +34,8 @@ class Epoch(Struct, frozen=True, array_like=True):
     index, time: how far they come from there: the last log entry, and the time after which payments may be missing.
     heir: the founding that goes on with these books, which are closed for good then; 0 for none.
     is_copy: a test copy, which never touches a backup target. Releases that do not know the field ignore it.
+    fork: up to here the events are those of the origin. None if that is not known, and in a copy: then the origin's
+        cursors are not valid here. Since command version 5.
     """
 
     number: int = 1
@@ -42,8 +47,18 @@ class Epoch(Struct, frozen=True, array_like=True):
     origin_id: int = 0
     heir: int = 0
     is_copy: bool = False
+    fork: Position | None = None
 
-    def restored(self, founding_id: int, *, lineage: int, index: int, time: int, is_copy: bool = False) -> "Epoch":
+    def restored(
+        self,
+        founding_id: int,
+        *,
+        lineage: int,
+        index: int,
+        time: int,
+        is_copy: bool = False,
+        fork: Position | None = None,
+    ) -> "Epoch":
         """The epoch of books that are restored from this one, which was that of the founding. lineage: theirs.
 
         What comes from a copy is a copy.
@@ -57,7 +72,34 @@ class Epoch(Struct, frozen=True, array_like=True):
             time=time,
             origin_id=founding_id,
             is_copy=is_copy or self.is_copy,
+            fork=None if is_copy or self.is_copy else fork,
         )
+
+    @property
+    def line(self) -> "list[Epoch]":
+        """This epoch and all that it comes from, the oldest first."""
+        return [self] if self.origin is None else [*self.origin.line, self]
+
+    def lineages(self, founding_id: int, first_row: int = 0) -> Lineages:
+        """Those whose cursors are valid here. founding_id: this cluster's. first_row: the ledger's."""
+        line = self.line
+        # Lineage 0 is that of every new ledger, and would not tell them apart.
+        known = Lineages(f"{line[0].lineage or (line[1].origin_id if line[1:] else founding_id):x}")
+        for before, epoch in pairwise(line):
+            name, fork = f"{epoch.lineage:x}", epoch.fork
+            if epoch.lineage == before.lineage:
+                continue
+            if fork is None:
+                known = Lineages(name)
+            else:
+                loss = Loss(known.cursor_at(fork), sum(fork) - first_row, epoch.time, name)
+                known = Lineages(known.first, (*known.losses, loss))
+        return known
+
+    def is_same(self, other: "Epoch") -> bool:
+        """Equal but for the forks, which a node of an older release drops."""
+        own, theirs = ([replace(one, origin=None, fork=None) for one in epoch.line] for epoch in (self, other))
+        return own == theirs
 
     def lost_since(self, lineage: int) -> int | None:
         """Payments after that time, which books of that other lineage had, may be missing. None if these books do not
@@ -114,7 +156,7 @@ def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
             f"a log entry that changes the epoch cannot be decoded ({error}); the node stops rather than skip it. "
             "Rebuild it from a healthy node"
         ) from error
-    return (turn.after, turn.command) if turn.before == epoch else (epoch, None)
+    return (turn.after, turn.command) if turn.before.is_same(epoch) else (epoch, None)
 
 
 def _follow(epoch: Epoch, index: int, payload: bytes) -> tuple[Epoch, bytes | None]:

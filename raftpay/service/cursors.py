@@ -19,7 +19,7 @@ def read_cursor(asked: Request, lineage: int) -> Request:
     found, _, cursor = asked.query.cursor.rpartition(_LINEAGE_END)
     if found != _named(lineage):
         raise CursorLost(
-            f"query.cursor: {asked.query.cursor!r} belongs to another timeline: the ledger was restored, so rows may "
+            f"query.cursor: {asked.query.cursor!r} belongs to another lineage: the ledger was restored, so rows may "
             f"be missing. {BEGIN_AGAIN}"
         )
     return replace(asked, query=replace(asked.query, cursor=cursor))

@@ -19,6 +19,7 @@ from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
 from raftpay.errors import ClockError, ClosedBooksError, DiskFullError, LeadershipLostError, NotLeaderError
 from raftpay.ledger import CreateTransferResult, Results
 from raftpay.ledger.records import TransactionResults
+from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
 from raftpay.replica.epochs import Epoch, Turn, encode_turn
 from raftpay.replica.replica import Replica
@@ -201,6 +202,10 @@ class GroupCommit:
 
         after: in closed books also the present epoch. They stay closed then, and no time passes in them.
         """
+        is_follower = self._machine.epoch.lineage != self._raft.founding_id
+        if is_follower and after.fork is None and self.version >= SETTINGS_VERSION:
+            # This is the first event that a standby does not have from its origin.
+            after = replace(after, fork=self._ledger.changes.end)
         self._propose([self._timed(call, act, is_single=True)], after)
 
     def sweep(self) -> None:
@@ -291,7 +296,8 @@ class GroupCommit:
         try:
             # Later than every time in the log: the ledger has applied everything of earlier terms (is_ready), and later
             # times were given here.
-            time = self._time.take(sum(map(_event_count_of, batch)), is_still=after == self._machine.epoch)
+            is_still = after is not None and after.is_same(self._machine.epoch)
+            time = self._time.take(sum(map(_event_count_of, batch)), is_still=is_still)
             command = build_command(time, [*map(_request_of, batch)], version=version or self.version)
             if after is not None:
                 command = encode_turn(Turn(self._machine.epoch, after, command))

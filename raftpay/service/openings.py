@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raftpay.config import ClusterConfig
 from raftpay.errors import ClockError, NotCommitted, NotLeaderError, OutcomeUnknown, ProtocolError, Rejected
 from raftpay.ledger import Act
-from raftpay.operations import EpochInfo, Greeting, OpenBooks, Opening, Request, TakeOver
+from raftpay.operations import EpochInfo, OpenBooks, Opening, Request, TakeOver
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import INVALID, UNAVAILABLE, UNKNOWN, Call, Refusals
@@ -49,13 +49,6 @@ class Openings:
         self._inheriting, self._following = protection.inheriting, protection.following
         # A task without a reference may be garbage collected.
         self._tasks: set[asyncio.Task[None]] = set()
-
-    def greet(self, call: Call, asked: Greeting) -> None:
-        call.outlet.lineage = asked.lineage
-        # Without a leader, this may be what is left of a cluster that was replaced. An empty disk, which has only the
-        # first entry of every log, knows no books yet.
-        may_know = self._raft.leader is not None and self._raft.applied_index > 1
-        call.answer(replace(described(self._machine.epoch), is_open=self._machine.epoch.is_open and may_know))
 
     def opening(self, call: Call, _: Request) -> None:
         if not self._raft.is_ready:

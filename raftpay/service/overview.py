@@ -3,7 +3,7 @@
 import os
 import time
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 import raftpay
 from raftpay import native
@@ -11,14 +11,18 @@ from raftpay.config import ClusterConfig
 from raftpay.operations import (
     ExpiringClient,
     FollowingInfo,
+    Greeting,
     MemberInfo,
     MemberList,
     NodeStatus,
     PeerInfo,
     ShippingInfo,
     UsageInfo,
+    Welcome,
 )
 from raftpay.replica.replica import Replica
+from raftpay.service.authority import Authority
+from raftpay.service.calls import Call
 from raftpay.service.openings import described
 from raftpay.service.protection import Protection
 from raftpay.storage.disk import RealFile
@@ -32,6 +36,21 @@ class Overview:
         self._machine, self._protection = replica.machine, protection
         self._restored_to = read_restore_point(replica.disk)
         self._started = time.monotonic()
+        self.authority = Authority(replica, protection)
+
+    def greet(self, call: Call, asked: Greeting) -> None:
+        call.outlet.lineage = asked.lineage
+        epoch, standing = self._machine.epoch, self.authority.standing
+        call.answer(
+            Welcome(
+                **asdict(replace(described(epoch), is_open=epoch.is_open and standing != "leaderless")),
+                standing=standing,
+                founding_id=self._raft.founding_id,
+                ancestors=tuple(one.origin_id for one in epoch.line[1:]),
+                members_index=self._raft.members_index,
+                members=tuple(filter(None, map(self.client_address, sorted(self._raft.members)))),
+            )
+        )
 
     def shipping(self) -> ShippingInfo | None:
         """How the continuous backup is doing; None if there is none."""
@@ -104,6 +123,7 @@ class Overview:
             scrub=replace(self._scrubbing.report, damaged=self._scrubbing.damaged),
             founding_id=raft.founding_id,
             epoch=described(self._machine.epoch),
+            standing=self.authority.standing,
             waits_for=raft.waits_for,
             refusal=refusal,
             certificate_expires_s=None if tls is None else tls.expires_s,

@@ -12,6 +12,17 @@ class Ships(Protocol):
 
 
 class Fences(Protocol):
+    is_over: bool
+    """A successor has been seen."""
+
+    @property
+    def has_looked(self) -> bool:
+        """Whether this node has looked for a successor since its start."""
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether this leader has seen a successor, or has no lease although it needs one."""
+
     def may_acknowledge(self) -> bool:
         """False once another cluster may have taken over the ledger."""
 

@@ -14,11 +14,12 @@ from msgspec import Struct
 
 from raftpay import operations
 from raftpay.config import ClusterConfig
-from raftpay.errors import ClosedBooksError, NotCommitted, NotLeaderError, ProtocolError, Rejected
+from raftpay.errors import ClosedBooksError, CursorLost, NotCommitted, NotLeaderError, ProtocolError, Rejected
 from raftpay.indicators import Samples
 from raftpay.ledger import ID_LENGTH_MAX, ChangePage, Ledger, UpdateAccount
 from raftpay.ledger.slices import Slices
 from raftpay.operations import Kind, Lookup, OfTransfers, Operation, Operations, Question, Read, Request
+from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service import own_accounts, requests
 from raftpay.service.acts import Acts
@@ -32,14 +33,15 @@ from raftpay.service.overview import Overview
 from raftpay.service.own_accounts import Uses, complaint_about, only_theirs, refusal
 from raftpay.service.protection import Protection
 from raftpay.service.reads import LinearizableReads
-from raftpay.service.tails import Tails, changes_after, timeline_of
+from raftpay.service.tails import Tails, changes_after
 
 
 class Setting(Struct, frozen=True):
-    """index: of the last entry applied. timeline: see tails.py. name, prefix: of the caller; "" for all accounts."""
+    """index: of the last entry applied. name, prefix: of the caller; "" for all accounts."""
 
     index: int
-    timeline: str = ""
+    epoch: Epoch = Epoch()
+    founding_id: int = 0
     name: str = ""
     prefix: str = ""
 
@@ -125,10 +127,12 @@ class Service:
         if caller is not None:
             call.outlet.identify(caller)
             call.answer(caller.name)
-        elif self._raft.is_ready:
+        elif self.overview.authority.may_judge:
             call.refuse(BAD_TOKEN, "the token is unknown, or was revoked: ask an admin for another one")
         else:
-            call.refuse(UNAVAILABLE, "this node does not know the token, perhaps not yet; ask another one")
+            call.refuse(
+                UNAVAILABLE, "this node does not know the token, but only the live ledger's leader can judge it"
+            )
 
     def _update_account(self, call: Call, asked: operations.AccountUpdate) -> None:
         update = UpdateAccount(asked.account_id[: ID_LENGTH_MAX + 1], asked.metadata, call.caller.recorded_name)
@@ -148,23 +152,18 @@ class Service:
         else:
             self.reads.submit_recent(call, steps, age_max_s=read)
 
-    def _is_old(self, call: Call, asked: Request) -> bool:
+    def _is_old(self, call: Call, asked: Request, *, has_asked_leader: bool = False) -> bool:
         """Whether another cluster has newer books than the call may be answered from; it is refused then."""
         # An empty lookup only asks whether there is a leader.
         if _read_of(asked) == "local" or asked == Lookup([]):
             return False
-        is_old = self._machine.epoch.heir != 0 or self.overview.following() is not None
-        if is_old:
-            call.refuse(
-                UNAVAILABLE,
-                'another cluster has the latest payments: use that one, or read a stale copy with read="local" '
-                "(--local)",
-            )
-        return is_old
+        if why := self.overview.authority.refusal(has_asked_leader=has_asked_leader):
+            call.refuse(UNAVAILABLE, why)
+        return bool(why)
 
     def _answer(self, call: Call, answer: Answer, asked: Request) -> Iterator[None]:
         # A node that was behind may have learned of another cluster only while the call waited.
-        if self._is_old(call, asked):
+        if self._is_old(call, asked, has_asked_leader=True):
             return
         caller = current(call.caller, self._ledger.access)
         if not caller.operations:
@@ -174,12 +173,15 @@ class Service:
             call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
             return
         lineage = self._machine.epoch.lineage
-        timeline = timeline_of(self._machine.epoch, self._raft.founding_id)
-        setting = Setting(self._raft.applied_index, timeline, caller.name, caller.accounts)
+        setting = Setting(
+            self._raft.applied_index, self._machine.epoch, self._raft.founding_id, caller.name, caller.accounts
+        )
         try:
             reply = answer(self._ledger, setting, read_cursor(asked, lineage))
             if isinstance(reply, Generator):
                 reply = yield from reply
+        except CursorLost as error:
+            self._refuse_cursor(call, error)
         except Rejected as error:
             call.refuse(f"{INVALID}/{error.code}", str(error))
         except NotCommitted as error:
@@ -194,6 +196,14 @@ class Service:
             size_bytes_max = None if isinstance(reply, ChangePage) else self._config.limits.message_bytes_max
             call.answer(with_lineage(reply, lineage), size_bytes_max=size_bytes_max)
 
+    def _refuse_cursor(self, call: Call, error: CursorLost) -> None:
+        if error.rewind_to:
+            call.refuse(f"{INVALID}/{error.code}/{error.rewind_to}/{error.sequence}", str(error))
+        elif self.overview.authority.standing == "unconfirmed":
+            call.refuse(UNAVAILABLE, "this node does not know the cursor, but another cluster may have taken over")
+        else:
+            call.refuse(f"{INVALID}/{error.code}", str(error))
+
     def _state_digest(self, call: Call, asked: operations.DigestAt) -> None:
         applied = self._raft.applied_index
         if asked.index is not None and applied < asked.index:
@@ -207,7 +217,7 @@ def _read_of(asked: Request) -> Read:
 
 
 def _changes(ledger: Ledger, at: Setting, asked: operations.ChangesAfter) -> Slices[ChangePage]:
-    return changes_after(ledger, asked, at.timeline, at.prefix)
+    return changes_after(ledger, asked, at.epoch, at.founding_id, at.prefix)
 
 
 def _digest(ledger: Ledger, at: Setting, _: object) -> Slices[operations.StateDigest]:
@@ -278,7 +288,7 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.remove_member: Entry(lambda s, *a: s.acts.remove_member(*a), _ALL, is_guarded=False),
     Operations.hand_over: Entry(lambda s, *a: s.acts.hand_over(*a), _ALL, is_guarded=False),
     Operations.log_in: Entry(Service._log_in, _NONE),
-    Operations.greet: Entry(lambda s, *a: s.openings.greet(*a), _NONE),
+    Operations.greet: Entry(lambda s, *a: s.overview.greet(*a), _NONE),
     Operations.list_access: _query(_access_list, _ALL),
     Operations.add_access: Entry(lambda s, *a: s.acts.add_access(*a), _ALL),
     Operations.remove_access: Entry(lambda s, *a: s.acts.remove_access(*a), _ALL, is_guarded=False),

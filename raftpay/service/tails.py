@@ -1,8 +1,7 @@
 """Readers of the ledger's events: their cursors, and their waits at the end.
 
-A node keeps nothing for a reader between two requests, and only a timer for one that waits. A cursor names a position
-(ledger/changes.py) and the *timeline* that it belongs to: the bootstrap id of the cluster since which nothing was lost.
-A standby shares it, and keeps it over a switch. Every restore, promotion and copy begins a new one.
+A node keeps nothing for a reader between two requests, and only a timer for one that waits. ledger/cursors.py says
+which cursors are valid.
 """
 
 import asyncio
@@ -15,60 +14,65 @@ from msgspec.structs import replace
 from raftpay.config import LimitsConfig
 from raftpay.errors import CursorLost, NotCommitted, Rejected
 from raftpay.ledger import TIME_MAX, ChangePage, Ledger
-from raftpay.ledger.changes import Position
+from raftpay.ledger.cursors import Lineages, Position, try_position
 from raftpay.ledger.slices import Slices
 from raftpay.operations import ChangesAfter
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call
 
-_CURSOR: Final = re.compile(
-    r"((?P<timeline>[0-9a-f]{1,16}-)(?P<row>[0-9]{1,19})-(?P<account>[0-9]{1,19}))?(@(?P<time>[0-9]{1,19}))?"
-)
+_SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
 
 
-def timeline_of(epoch: Epoch, founding_id: int) -> str:
-    """What the cursors of this cluster begin with."""
-    # Lineage 0 is that of every new ledger, and would not tell them apart.
-    while not epoch.lineage and epoch.origin is not None:
-        epoch, founding_id = epoch.origin, epoch.origin_id
-    return f"{epoch.lineage or founding_id:x}-"
-
-
-def _position(ledger: Ledger, after: str, timeline: str) -> Position | None:
+def _position(ledger: Ledger, after: str, lineages: Lineages) -> Position | None:
     """None if this ledger does not have it, or not yet."""
     if after in ("start", "end"):
         return ledger.changes.start if after == "start" else ledger.changes.end
-    found = _CURSOR.fullmatch(after)
-    if found is None or found["timeline"] != timeline:
+    position = try_position(after)
+    if position is None or not lineages.knows(after) or lineages.loss_of(after):
         return None
-    position = Position(int(found["row"]), int(found["account"]))
     return position if ledger.changes.has(position) else None
 
 
-def changes_after(ledger: Ledger, asked: ChangesAfter, timeline: str, prefix: str = "") -> Slices[ChangePage]:
+def changes_after(
+    ledger: Ledger, asked: ChangesAfter, epoch: Epoch, founding_id: int, prefix: str = ""
+) -> Slices[ChangePage]:
     """The answer. prefix: of the caller's accounts. Raises Rejected, or NotCommitted if another node may know."""
-    after, found = asked.after[:80], _CURSOR.fullmatch(asked.after)
-    since = min(int(found["time"] or 0), TIME_MAX) if found else 0
-    if found and after.startswith("@"):
+    after, timed = asked.after[:80], _SINCE.search(asked.after)
+    since = min(int(timed[1]), TIME_MAX) if timed else 0
+    lineages = epoch.lineages(founding_id, ledger.changes.start.row)
+    # A restore that nobody has opened may still be given up: no reader should undo anything for it.
+    losses = [loss for loss in lineages.losses if epoch.is_open or epoch.heir or loss.lineage != f"{founding_id:x}"]
+    if timed and not timed.start():
         position: Position | None = yield from ledger.changes.before(since)
     else:
-        position = _position(ledger, asked.after, timeline)
+        position = _position(ledger, asked.after, lineages)
     if position is not None:
-        return (
-            yield from ledger.changes.page(position, limit=asked.limit, timeline=timeline, prefix=prefix, since=since)
+        page = yield from ledger.changes.page(
+            position, limit=asked.limit, lineages=lineages, prefix=prefix, since=since
         )
+        return replace(page, losses=losses, is_copy=epoch.is_copy)
     if after == "end":
         raise Rejected(
             "the end of the events is not known while a node has an older release: upgrade all nodes, then wait ten "
             "seconds. Until then, read from the start",
             code="unsupported",
         )
-    if not found or not after:
+    if try_position(asked.after) is None:
         raise Rejected(
             f"after: found {after!r}, expected the cursor of a change, 'start', 'end' or '@NANOSECONDS'", field="after"
         )
-    if asked.read == "local" and (after.startswith(timeline) or not ledger.time):
+    if (loss := lineages.loss_of(after)) is not None:
+        if loss not in losses:
+            raise NotCommitted(f"this ledger was restored to before {after}, and nobody has opened it yet")
+        rewind_to = f"{loss.rewind_to}@{since}" if since else loss.rewind_to
+        raise CursorLost(
+            f"after: {after!r} was lost when the ledger was restored. Undo the events that you have read with a "
+            f"sequence above {loss.sequence}, then continue after {rewind_to}",
+            rewind_to=rewind_to,
+            sequence=loss.sequence,
+        )
+    if asked.read == "local" and (lineages.knows(after) or not ledger.time):
         raise NotCommitted(f"this node has not come as far as {after} yet; ask another one")
     raise CursorLost(
         f"after: {after!r} belongs to another ledger, or to this one before it was restored, so events that you have "
@@ -90,7 +94,7 @@ class Tails:
 
     def submit(self, call: Call, asked: ChangesAfter) -> None:
         replica = self._replica
-        position = _position(replica.ledger, asked.after, timeline_of(replica.machine.epoch, replica.raft.founding_id))
+        position = _position(replica.ledger, asked.after, replica.machine.epoch.lineages(replica.raft.founding_id))
         if position is None:
             # This node may only be behind: it must be up to date before it calls a cursor lost.
             self._answer(call, asked if asked.read == "local" else replace(asked, read="linearizable"))

@@ -29,6 +29,7 @@ import msgspec
 from raftpay.errors import ClientError
 from raftpay.fronts.rpc_calls import Begin, RpcCall
 from raftpay.ledger import Ledger
+from raftpay.ledger.cursors import lineage_of
 from raftpay.ledger.slices import at_once
 from raftpay.ledger.types import Command, CreateAccounts, CreateTransactions, CreateTransfers
 from raftpay.ledger.window import WindowSizes
@@ -180,13 +181,13 @@ class History:
         audit, epoch = _Audit(self._trace, self.attempts, self.questions, self._sizes), Epoch()
         for index in sorted(committed):
             if index == begun[0] + 1:
-                epoch, audit.lineage = begun[1], begun[1].lineage
+                epoch = audit.epoch = begun[1]
             payload = committed[index].payload
             if payload[:1] == REGULAR:
                 epoch, command = advance(epoch, payload[1:])
                 if command is not None:
                     audit.replay(_decode_command(command[1:]))
-                audit.lineage = epoch.lineage
+                audit.epoch = epoch
             if index in restored and audit.ledger.state_digest() != restored[index]:
                 raise self._trace.violated(
                     "digests are equal", f"a snapshot of entry {index} held another ledger than the log gives"
@@ -267,17 +268,12 @@ def watched(history: History, begin: Begin, state: State) -> Begin:
 _decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
 
 
-def timeline_in(cursor: str) -> str:
-    return cursor[: cursor.index("-") + 1]
-
-
-def _ask_again(ledger: Ledger, question: Question, lineage: int) -> bytes:
-    """The encoded answer of this ledger, with cursors of that lineage."""
-    setting = Setting(question.index)
+def _ask_again(ledger: Ledger, question: Question, epoch: Epoch) -> bytes:
+    """The encoded answer of this ledger, with cursors of that epoch."""
+    setting, lineage = Setting(question.index), epoch.lineage
     if question.operation is Operations.changes:
-        # readers.py checks when that may change.
         page = Operations.changes.reply_decoder.decode(_decode_response(question.response).result)
-        setting = Setting(question.index, timeline_in(page.cursor))
+        setting = Setting(question.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
     ask = ENTRIES[question.operation].answer
     assert ask is not None
     answer = ask(ledger, setting, read_cursor(question.request, lineage))
@@ -287,8 +283,8 @@ def _ask_again(ledger: Ledger, question: Question, lineage: int) -> bytes:
 class _Audit:
     def __init__(self, trace: Trace, attempts: list[Attempt], questions: list[Question], sizes: WindowSizes) -> None:
         self._trace = trace
-        # lineage: of the books so far.
-        self.ledger, self.lineage = Ledger(sizes=sizes), 0
+        # epoch: of the books so far.
+        self.ledger, self.epoch = Ledger(sizes=sizes), Epoch()
         self._by_key: dict[Key, list[Attempt]] = {}
         for attempt in attempts:
             self._by_key.setdefault(attempt.key, []).append(attempt)
@@ -323,13 +319,13 @@ class _Audit:
             if (question.since or 0) <= self.ledger.time and not spanning.is_explained:
                 # The cursor of a waiting reader may be of a later state.
                 with suppress(ValueError, ClientError):
-                    spanning.compare(self.ledger, _ask_again(self.ledger, question, self.lineage))
+                    spanning.compare(self.ledger, _ask_again(self.ledger, question, self.epoch))
         while self._questions and is_due(self._questions[-1]):
             question = self._questions.pop()
             if question in self._spanning and self._spanning.pop(question).is_explained:
                 continue
             response = _decode_response(question.response)
-            found = _ask_again(self.ledger, question, self.lineage)
+            found = _ask_again(self.ledger, question, self.epoch)
             if found != bytes(response.result) or question.time != self.ledger.time:
                 raise self._trace.violated(
                     "linearizability",

@@ -1,21 +1,22 @@
 """A program that follows the ledger's events through all faults, and keeps nothing but its cursor over a restart.
 
 Its events must be exactly those of the log, without a gap or a double, and must rebuild every account (mirror.py). Its
-cursor may be refused only after a recovery with loss; it then starts again. Called by workload.py and run.py.
+cursor may be refused only after a recovery with loss; it then rewinds, as docs/guides/changes.md says. Called by
+workload.py and run.py.
 """
 
 import asyncio
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftpay.errors import CursorLost, NotCommitted
-from raftpay.ledger import QUERY_LIMIT_MAX, AccountsQuery, Change, Ledger
+from raftpay.ledger import QUERY_LIMIT_MAX, AccountsQuery, Change, Ledger, Loss
+from raftpay.ledger.cursors import Lineages, lineage_of, try_position
 from raftpay.ledger.slices import at_once
-from raftpay.operations import ChangesAfter
 from raftpay.recovery.comparing import pages
-from raftpay.service.tails import changes_after
 from raftpay.sim.clients import AGAIN_S, DEADLINES_S, Program
-from raftpay.sim.history import timeline_in
 from raftpay.sim.mirror import Mirror, WrongChangeError
 from raftpay.sim.trace import Trace
 
@@ -31,6 +32,8 @@ class Reader:
         self.program, self._trace = program, trace
         self._mirror = Mirror()
         self._seen: list[Change] = []
+        self._undone: list[Change] = []
+        self._losses: list[Loss] = []
         self._is_hurried = self.is_done = False
 
     def catch_up(self) -> None:
@@ -47,15 +50,24 @@ class Reader:
                     self._mirror.cursor, limit=limit, wait_s=wait_s, deadline_s=rng.choice(DEADLINES_S)
                 )
             except CursorLost as error:
-                if not self.program.told.is_torn:
-                    raise self._trace.violated(_NAME, f"nothing was lost, but a reader is told: {error}") from error
-                self._mirror, self._seen = Mirror(), []
+                self._rewind(error)
             except NotCommitted:
                 pass
             else:
                 self._take(page.items)
+                self._losses = page.losses
                 self.is_done = is_last and page.is_end
             await asyncio.sleep(rng.uniform(*AGAIN_S))
+
+    def _rewind(self, error: CursorLost) -> None:
+        if not self.program.told.is_torn:
+            raise self._trace.violated(_NAME, f"nothing was lost, but a reader is told: {error}") from error
+        kept, undone = self._seen[: error.sequence], self._seen[error.sequence :]
+        if not error.rewind_to or not undone or (kept and kept[-1].cursor != error.rewind_to):
+            raise self._trace.violated(_NAME, f"a reader of {len(self._seen)} events is told: {error}") from error
+        self._trace.note("rewound", len(undone))
+        self._mirror, self._seen, self._undone = Mirror(), [], self._undone + undone
+        self._take(kept)
 
     def _take(self, changes: list[Change]) -> None:
         if changes and changes[-1].is_linked:
@@ -69,7 +81,12 @@ class Reader:
 
     def check(self, ledger: Ledger) -> None:
         """ledger: with everything that was committed. Only expiries can have come since the reader stopped."""
-        logged, count = list(_all_of(ledger, timeline_in(self._mirror.cursor))), len(self._seen)
+        first = lineage_of(self._losses[0].rewind_to if self._losses else self._mirror.cursor)
+        logged, count = list(_all_of(ledger, Lineages(first, tuple(self._losses)))), len(self._seen)
+        for undone in self._undone:
+            for now in logged[undone.sequence - 1 : undone.sequence]:
+                if now.cursor == undone.cursor or replace(now, cursor=undone.cursor) == undone:
+                    raise self._trace.violated(_NAME, f"{undone} was called lost, but there is {now}")
         if logged[:count] != self._seen or any(change.kind != "hold.expired" for change in logged[count:]):
             wrong = next((one for one, other in zip(self._seen, logged, strict=False) if one != other), None)
             raise self._trace.violated(_NAME, f"of {len(logged)} it has read {count}; the first wrong one: {wrong}")
@@ -80,9 +97,10 @@ class Reader:
             raise self._trace.violated(_NAME, str(error)) from error
 
 
-def _all_of(ledger: Ledger, timeline: str) -> Iterator[Change]:
+def _all_of(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
     after, is_end = "start", False
     while not is_end:
-        page = at_once(changes_after(ledger, ChangesAfter(after), timeline))
+        at = try_position(after) or ledger.changes.start
+        page = at_once(ledger.changes.page(at, limit=QUERY_LIMIT_MAX, lineages=lineages))
         yield from page.items
         after, is_end = page.cursor, page.is_end

@@ -65,6 +65,7 @@ class RpcError(Struct, frozen=True):
     message: a sentence for people.
     leader: with not_leader, the leader's client address ("host:port"), if known.
     reason, field: `code` and `field` of errors.Rejected, if it will never succeed; "" from nodes of older releases.
+    rewind: `rewind_to` and `sequence` of errors.CursorLost; absent otherwise.
     """
 
     code: str
@@ -72,6 +73,7 @@ class RpcError(Struct, frozen=True):
     leader: str | None = None
     reason: str = ""
     field: str = ""
+    rewind: tuple[str, int] | msgspec.UnsetType = msgspec.UNSET
 
 
 class RpcResponse(Struct, array_like=True, tag=1, frozen=True):
@@ -217,11 +219,13 @@ def encode_error(message_id: int, code: str, message: str, *, leader: str | None
     """Return the bytes of a response with an error. leader: "host:port", only with not_leader.
 
     code: followed by "/" and the reason, if that is not the usual one. Older clients know only the code, and would
-        take a new one for an unknown outcome.
+        take a new one for an unknown outcome. The reason `cursor` may be followed by "/CURSOR/SEQUENCE".
     message: that of an invalid request begins with the field at fault, if there is one.
     """
     code, _, reason = code.partition("/")
-    return _ENCODER.encode((1, message_id, explained(RpcError(code, message, leader, reason)), None))
+    reason, *place = reason.split("/")
+    error = RpcError(code, message, leader, reason, rewind=(place[0], int(place[1])) if place else msgspec.UNSET)
+    return _ENCODER.encode((1, message_id, explained(error), None))
 
 
 def explained(error: RpcError) -> RpcError:

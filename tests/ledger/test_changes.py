@@ -24,6 +24,7 @@ from raftpay.ledger import (
 from raftpay.ledger.slices import at_once
 from raftpay.ledger.window import WindowSizes
 from raftpay.operations import ChangesAfter
+from raftpay.replica.epochs import Epoch
 from raftpay.service.tails import changes_after
 from raftpay.sim.mirror import Mirror
 from tests.ledger.random_commands import CommandMaker
@@ -35,7 +36,7 @@ ACCOUNTS = CreateAccounts([Account(name, "EUR") for name in ("a", "b", "shop:1")
 
 
 def page(ledger, after="start", limit=1000, prefix=""):
-    return at_once(changes_after(ledger, ChangesAfter(after, limit), "7-", prefix))
+    return at_once(changes_after(ledger, ChangesAfter(after, limit), Epoch(), 7, prefix))
 
 
 def read(ledger, after="start", limit=1000):

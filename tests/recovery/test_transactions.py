@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raftpay import Account, Client, Condition, CursorLost, Transaction, Transfer, TransferFlag, TransferQuery
+from raftpay import Account, Client, Condition, Transaction, Transfer, TransferFlag, TransferQuery
 from raftpay.app.json_lines import event_in
 from raftpay.config import render_local
 from raftpay.ledger import Command, CreateAccounts, CreateTransactions, CreateTransfers, Ledger
@@ -24,7 +24,7 @@ def sale(id_, *legs, **more):
     return Transaction(id_, [Transfer("", debit, credit, 5) for debit, credit in legs], **more)
 
 
-def test_a_restore_keeps_them_refuses_old_cursors_and_gets_back_what_it_lost(tmp_path: Path):
+def test_a_restore_keeps_them_and_their_cursors_and_gets_back_what_it_lost(tmp_path: Path):
     (tmp_path / "backup").mkdir()
     url, config = (tmp_path / "backup").as_uri(), tmp_path / "new" / "cluster.toml"
     kept, refused = sale("kept", "ab", "bc", metadata=ODD), sale("refused", "ab", conditions=[Condition("a", 0)])
@@ -48,12 +48,8 @@ def test_a_restore_keeps_them_refuses_old_cursors_and_gets_back_what_it_lost(tmp
     assert raftpay("restore", "--config", str(config), "--from", url).exit_code == 0
 
     with LocalCluster(config.parent) as new, Client(new.addresses, deadline_s=60) as client:
-        with pytest.raises(CursorLost):
-            client.changes_page(before.cursor)
-        restored = client.changes_page().items
-        assert [(one.kind, one.transaction, one.metadata) for one in restored] == [
-            (one.kind, one.transaction, one.metadata) for one in before.items
-        ]
+        assert client.changes_page() == before
+        assert client.changes_page(before.cursor).items == []
         found = raftpay("reconcile", "--config", str(config), *olds, "--csv", str(tmp_path / "lost.csv"))
         assert raftpay("open", "--yes", "--config", str(config)).exit_code == 0
         printed = [line for line in found.stderr.splitlines() if line.startswith("  raftpay")]
