@@ -70,6 +70,12 @@ def parse_time(text: str) -> Time:
         raise ValueError(f"{text!r} is not a valid time: {error}") from error
 
 
+def zone_of(text: str) -> tzinfo:
+    """The zone in which `parse_time` has read the text."""
+    found = _FORM.fullmatch(_as_iso(text.strip()))
+    return _zone(found) if found else UTC
+
+
 def _as_iso(text: str) -> str:
     """The text with its date as in ISO 8601, if it starts with one in another form. Raises ValueError."""
     found = next(filter(None, (form.match(text) for form in _DATES)), None)

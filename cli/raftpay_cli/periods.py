@@ -6,6 +6,7 @@ from typing import Final
 import click
 
 from raftpay.app.periods import Period, in_range
+from raftpay.errors import Rejected
 from raftpay.ledger.types import TIME_MAX
 from raftpay.times import Time, parse_time
 
@@ -26,8 +27,10 @@ def nanoseconds(text: str) -> int:
 
 def period(begin: str | None, end: str | None) -> Period:
     """From `begin` to before `end`; if `end` is a date, that whole day is included. Raises BadParameter."""
-    first, last = (None if text is None else _read(text, name) for text, name in ((begin, "'--from'"), (end, "'--to'")))
-    found = Period.between(first, last)
+    try:
+        found = Period.between(begin, end)
+    except Rejected as error:
+        raise click.BadParameter(str(error.__cause__), param_hint=f"'--{error.field}'") from error
     if found.last < max(found.first, 1):
         raise click.BadParameter(
             f"--from {begin or '1970-01-01'} --to {end} is an empty period: --to must be later (a date includes that "

@@ -109,7 +109,7 @@ def _write_camt(found: Statement) -> None:
         sys.stdout.reconfigure(encoding="utf-8")
     _write(camt_head(found))
     for lines in _wanted_pages(found):
-        _write(camt_entries(lines))
+        _write(camt_entries(lines, found.period))
     _write(camt.TAIL)
 
 

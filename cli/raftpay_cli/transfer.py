@@ -160,6 +160,10 @@ def _target(options: Fields) -> tuple[str, int]:
 
 def _sort_words(words: Sequence[str], currency: str, *, has_target: bool, is_void: bool) -> _Asked:
     """Sorts the words: [DEBIT CREDIT] [AMOUNT] [CURRENCY], with accounts and amount only where they make sense."""
+    if has_target and words and not words[0].strip():
+        raise click.UsageError(
+            "AMOUNT is empty, as if a variable were not set: give one, or leave it out for all of it"
+        )
     rest = list(words)
     debit_account = credit_account = ""
     if not has_target:

@@ -3,6 +3,8 @@
 `raftpay transaction load` reads them, and `raftpay reconcile` writes them. A line is an object with one key, its kind.
 """
 
+import json
+from collections import Counter
 from typing import Any, Final
 
 import msgspec
@@ -29,6 +31,7 @@ def event_in(line: str) -> Event:
     """Raises ConfigError."""
     try:
         found = msgspec.json.decode(line, type=dict[str, dict[str, Any]])
+        _check_keys(line)
         if len(found) != 1 or (kind := next(iter(found))) not in _KINDS:
             raise ValueError(f"found the keys {list(found)}, expected one of {', '.join(_KINDS)}")
         if not found[kind].get("id"):
@@ -37,6 +40,16 @@ def event_in(line: str) -> Event:
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors too
         raise ConfigError(str(error)) from error
     return event
+
+
+def _once(pairs: list[tuple[str, object]]) -> None:
+    if len(dict(pairs)) < len(pairs):
+        raise ValueError(
+            f"the key {Counter(key for key, _ in pairs).most_common(1)[0][0]!r} stands twice in one object"
+        )
+
+
+_check_keys: Final = json.JSONDecoder(object_pairs_hook=_once).decode
 
 
 def _flag_kind(kind: type[Struct]) -> type[AccountFlag | TransferFlag]:

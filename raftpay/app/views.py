@@ -71,7 +71,9 @@ class AccountView(Struct, gc=False):
     currency: str
     decimals: Decimals
     available: Annotated[str | None, Meta(description="The largest transfer that its limit allows; null without one.")]
-    overdraft_limit: Sum
+    overdraft_limit: Annotated[
+        str, Meta(description="Minor units. It applies only with the flag `debits_must_not_exceed_credits`.")
+    ]
     status: AccountStatus
     flags: tuple[str, ...]
     code: int

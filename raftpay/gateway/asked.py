@@ -3,7 +3,7 @@
 from collections.abc import Awaitable
 from typing import Annotated, TypeVar
 
-from msgspec import Meta, Struct, structs
+from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
 from raftpay.app.requests import Fields
 from raftpay.client import Outcome
@@ -35,11 +35,13 @@ class Search(Paged, frozen=True):
             max_length=100, description="Only these; repeatable, and without other filters. Also for the ids . and .."
         ),
     ] = []
-    metadata: Annotated[str, Meta(pattern="^[^=]+=", description="KEY=VALUE", examples=["order=1001"])] = ""
+    metadata: Annotated[str, Meta(pattern="^[^=]+=", description="KEY=VALUE", examples=["order=1001"])] | UnsetType = (
+        UNSET
+    )
 
     @property
     def pair(self) -> dict[str, str] | None:
-        key, _, value = self.metadata.partition("=")
+        key, _, value = (self.metadata or "").partition("=")
         return {key: value} if key else None
 
     def check_only_ids(self) -> None:

@@ -4,7 +4,6 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta
 
-from raftpay.gateway.problems import problem
 from raftpay.ledger.types import (
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
@@ -14,7 +13,6 @@ from raftpay.ledger.types import (
     METADATA_VALUE_LENGTH_MAX,
     REFERENCE_LENGTH_MAX,
 )
-from raftpay.times import Time, parse_time
 
 Id = Annotated[str, Meta(pattern=rf"^[!-~]{{1,{ID_LENGTH_MAX}}}\Z")]
 # Of the ledger's record of acts and its two accounts. They have a space, so that nobody can write there.
@@ -27,11 +25,22 @@ Currency = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}
 Whole = Annotated[float, Meta(multiple_of=1, extra_json_schema={"type": "integer"})]
 Code = Annotated[Whole, Meta(ge=0, le=CODE_MAX, description="A category of your own.")]
 Reference = Annotated[str, Meta(max_length=REFERENCE_LENGTH_MAX)]
+Wanted = Annotated[Reference, Meta(min_length=1)]
 Key = Annotated[str, Meta(min_length=1, max_length=METADATA_KEY_LENGTH_MAX)]
 Value = Annotated[str, Meta(max_length=METADATA_VALUE_LENGTH_MAX)]
 Metadata = Annotated[dict[Key, Value], Meta(max_length=METADATA_PAIRS_MAX)]
 When = Annotated[
-    str, Meta(description="An ISO 8601 date or time; UTC unless it has an offset.", examples=["2026-01-31T12:00:00Z"])
+    str,
+    Meta(
+        description="An ISO 8601 date or time; UTC unless it has an offset. Empty for no bound.",
+        examples=["2026-01-31T12:00:00Z"],
+    ),
+]
+Until = Annotated[
+    str,
+    Meta(
+        description="The last day, inclusive, or an instant, exclusive. Written like `from`.", examples=["2026-01-31"]
+    ),
 ]
 Cursor = Annotated[str, Meta(description="The `next` of the previous page.")]
 Limit = Annotated[int, Meta(ge=1, le=1000, description="Items in a page, at most.")]
@@ -49,10 +58,3 @@ TransferFlagName = Literal[
     "maker_only",
     "linked",
 ]
-
-
-def time_of(text: str, field: str) -> Time | None:
-    try:
-        return parse_time(text[:100]) if text else None
-    except ValueError as error:
-        raise problem("field", f"{field}: {error}. In a URL, write + as %2B", field=field) from error

@@ -19,6 +19,8 @@ _QUOTED: Final = re.compile(r'"((?:[^"\\]|\\["\\])+)"')
 _PLACE: Final = re.compile(r"(?P<what>.*?)(?: - at (?:`key` in )?`\$\.?(?P<place>.*)`)?", re.DOTALL)
 _NAMED: Final = re.compile(r"(?:missing required|unknown) field `(.*)`", re.DOTALL)
 _KEY_END: Final = re.compile(rb'"\s*:')
+# In a query + stands for a space, so the offset of 2026-01-31+01:00 would be read as a time of day.
+_BARE_OFFSET: Final = re.compile(r"[?&](from|to|at)=[^&]*\+(?:0[0-9]|1[0-4])(?::?[0-9]{2})?(?:&|$)")
 _AMOUNTS: Final = ("amount", "overdraft_limit", "balance_min", "balance_max")
 _SHOWN_LENGTH_MAX: Final = 200
 _SMALL_BYTES: Final = 512
@@ -69,6 +71,9 @@ def lineage_of(request: web.BaseRequest, default: int) -> int:
 
 def query_of(request: web.BaseRequest, kind: type[Query]) -> Query:
     """An unknown parameter is refused: a mistyped filter would otherwise match everything."""
+    if bare := _BARE_OFFSET.search(request.raw_path):
+        detail = f"{bare[1]}: found a bare +. In a URL, write + as %2B before an offset, and T before a time of day"
+        raise problem("field", detail, field=bare[1])
     types = _types_of(kind)
     values: dict[str, object] = {}
     for name in request.query:

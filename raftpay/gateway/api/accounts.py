@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from raftpay.app.periods import in_range
+from raftpay.app.periods import as_of
 from raftpay.app.requests import account_of
 from raftpay.app.views import AccountView, BalanceView, PageOf
 from raftpay.errors import OutcomeUnknown
@@ -18,8 +18,8 @@ from raftpay.gateway.fields import (
     Metadata,
     Reference,
     Value,
+    Wanted,
     When,
-    time_of,
 )
 from raftpay.gateway.problems import ProblemError, problem, problem_of, refusal
 from raftpay.gateway.routes import Call, route
@@ -54,9 +54,9 @@ class AccountChange(Asked, frozen=True):
 
 class AccountSearch(Search, frozen=True):
     prefix: Annotated[str, Meta(max_length=64, description="Of the id.")] = ""
-    currency: Currency = ""
+    currency: Currency | UnsetType = UNSET
     status: Literal["", "open", "frozen", "closed"] = ""
-    reference: Reference = ""
+    reference: Wanted | UnsetType = UNSET
 
 
 class At(Asked, frozen=True):
@@ -132,9 +132,9 @@ async def get_balance(call: Call, query: At) -> BalanceView:
 
     A date means its end. Without `at`, now.
     """
-    at = time_of(query.at, "at")
+    time = as_of(query.at) if query.at else TIME_MAX
     account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
-    balances = await call.client.balance_at(call.id, in_range(max(at.start, at.end - 1)) if at else TIME_MAX)
+    balances = await call.client.balance_at(call.id, time)
     if balances is None:
         raise problem("not_found", f"the account {call.id!r} was not open yet at that time")
     return BalanceView.of(balances, account.currency)

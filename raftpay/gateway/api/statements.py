@@ -13,7 +13,7 @@ from raftpay.app.views import Decimals, Sum, TransferView
 from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.api.transfers import InPeriod, period_of
 from raftpay.gateway.asked import Asked, found
-from raftpay.gateway.fields import When
+from raftpay.gateway.fields import Until, When
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import XML, Call, route
 from raftpay.ledger import AccountQuery
@@ -43,7 +43,7 @@ class StatementPage(Struct):
 
 class Between(Asked, frozen=True, rename={"since": "from", "until": "to"}):
     since: When = ""
-    until: When = ""
+    until: Until = ""
 
 
 def _period(query: InPeriod | Between) -> Period:

@@ -16,9 +16,10 @@ from raftpay.gateway.fields import (
     Metadata,
     Reference,
     TransferFlagName,
+    Until,
+    Wanted,
     When,
     Whole,
-    time_of,
 )
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import LINEAGE, Call, route
@@ -82,7 +83,7 @@ class Movement(Asked, frozen=True, kw_only=True):
 
 class InPeriod(Paged, frozen=True, rename={"since": "from", "until": "to"}):
     since: When = ""
-    until: When = ""
+    until: Until = ""
     newest_first: bool = False
 
 
@@ -91,15 +92,15 @@ class OfAccount(InPeriod, frozen=True):
 
 
 class TransferSearch(Search, frozen=True, rename={"since": "from", "until": "to"}):
-    reference: Reference = ""
-    currency: Currency = ""
+    reference: Wanted | UnsetType = UNSET
+    currency: Currency | UnsetType = UNSET
     since: When = ""
-    until: When = ""
+    until: Until = ""
     newest_first: bool = False
 
 
 def period_of(since: str, until: str) -> Period:
-    return Period.between(time_of(since, "from"), time_of(until, "to"))
+    return Period.between(since or None, until or None)
 
 
 async def _make(call: Call, transfer: Transfer) -> TransferView:

@@ -20,6 +20,7 @@ from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.values import optional, short_id, time_text
 
 TAIL: Final = "</Stmt>\n</BkToCstmrStmt>\n</Document>\n"
+_ALWAYS: Final = Period()
 _NAME_LENGTH_MAX: Final = 70
 _INFORMATION_LENGTH_MAX: Final = 500
 
@@ -33,49 +34,50 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
     found = await AsyncStatement.open(client, account, period)
     yield camt_head(found).encode()
     async for lines in found.pages():
-        yield camt_entries(lines).encode()
+        yield camt_entries(lines, period).encode()
     if found.difference() != (0, 0):
         raise QueryError(f"the statement of {account.id} does not add up: ask again, then run `raftpay check --deep`")
     yield TAIL.encode()
 
 
 def camt_head(found: Reading) -> str:
-    """An open period runs from the opening of the account, and until now."""
-    account, period, now_ns = found.account, found.period, time.time_ns()
-    last = min(period.last, max(now_ns, found.closing.timestamp))
-    opening = (min(period.first or account.created_at, last), found.opening.balance)
-    return head(account.id, account.currency, opening=opening, closing=(last, found.closing.balance), now_ns=now_ns)
-
-
-def camt_entries(lines: list[Line]) -> str:
-    return "".join(entry(line.transfer, is_debit=line.is_debit) for line in lines)
-
-
-def head(account: str, currency: str, *, opening: tuple[int, int], closing: tuple[int, int], now_ns: int) -> str:
-    """opening, closing: the first and the last moment of the period, each with the balance in the account's favour.
+    """An open period runs from the opening of the account, and until now.
 
     Raises ConfigError if ISO 20022 cannot express the currency or a balance.
     """
+    account, period, now_ns = found.account, found.period, time.time_ns()
+    last = min(period.last, max(now_ns, found.closing.timestamp))
+    opening, closing = (
+        (min(period.first or account.created_at, last), found.opening.balance),
+        (last, found.closing.balance),
+    )
+    currency, begin, end = account.currency, period.local(opening[0]), period.local(last)
     if not re.fullmatch("[A-Z]{3}", currency):
-        raise ConfigError(f"{account} is in {currency}, and camt.053 needs a currency of three letters: use CSV")
-    own_id, created = digest(f"{account} {opening} {closing}"), f"<CreDtTm>{time_text(now_ns)}</CreDtTm>"
+        raise ConfigError(f"{account.id} is in {currency}, and camt.053 needs a currency of three letters: use CSV")
+    own_id, created = digest(f"{account.id} {opening} {closing}"), f"<CreDtTm>{time_text(now_ns)}</CreDtTm>"
     return (
         f"{values.opening('camt.053.001.08')}<BkToCstmrStmt>\n<GrpHdr><MsgId>{own_id}</MsgId>{created}</GrpHdr>\n"
         f"<Stmt><Id>{own_id}</Id>{created}\n"
-        f"<FrToDt><FrDtTm>{time_text(opening[0])}</FrDtTm><ToDtTm>{time_text(closing[0])}</ToDtTm></FrToDt>\n"
-        f"<Acct>{_account(account, f'<Ccy>{currency}</Ccy>')}</Acct>\n"
-        f"{_balance('OPBD', *opening, currency)}{_balance('CLBD', *closing, currency)}"
+        f"<FrToDt><FrDtTm>{begin}</FrDtTm><ToDtTm>{end}</ToDtTm></FrToDt>\n"
+        f"<Acct>{_account(account.id, f'<Ccy>{currency}</Ccy>')}</Acct>\n"
+        f"{_balance('OPBD', begin, opening[1], currency)}{_balance('CLBD', end, closing[1], currency)}"
     )
 
 
-def entry(transfer: TransferRecord, *, is_debit: bool) -> str:
+def camt_entries(lines: list[Line], period: Period = _ALWAYS) -> str:
+    return "".join(
+        _entry(line.transfer, period.local(line.transfer.timestamp), is_debit=line.is_debit) for line in lines
+    )
+
+
+def _entry(transfer: TransferRecord, time: str, *, is_debit: bool) -> str:
     """Raises ConfigError if ISO 20022 cannot express the amount."""
     amount = _amount(transfer.amount, transfer.currency, is_debit=is_debit)
     is_reversal, metadata = transfer.flags & TransferFlag.REVERSAL, transfer.metadata
     # A reversal is shown as its original was made: who paid stays the debtor.
     debtor, creditor = (transfer.debit_account, transfer.credit_account)[:: -1 if is_reversal else 1]
     family = "ICDT" if is_debit != bool(is_reversal) else "RCDT"
-    time, own = time_text(transfer.timestamp), optional("AcctSvcrRef", short_id(transfer.id))
+    own = optional("AcctSvcrRef", short_id(transfer.id))
     uetr = metadata.get(values.UETR, "")
     text = optional("Ustrd", transfer.reference, REFERENCE_LENGTH_MAX)
     text += optional("Ustrd", metadata.get(values.REFERENCE_CONTINUED, ""), REFERENCE_LENGTH_MAX)
@@ -116,9 +118,9 @@ def _account(account: str, currency: str = "") -> str:
     return f"{values.account_id(account)}{currency}{name}"
 
 
-def _balance(code: str, time_ns: int, balance: int, currency: str) -> str:
+def _balance(code: str, time: str, balance: int, currency: str) -> str:
     amount = _amount(abs(balance), currency, is_debit=balance < 0)
-    date = f"<Dt><Dt>{time_text(time_ns)[:10]}</Dt></Dt>"
+    date = f"<Dt><Dt>{time[:10]}</Dt></Dt>"
     return f"<Bal><Tp><CdOrPrtry><Cd>{code}</Cd></CdOrPrtry></Tp>{amount}{date}</Bal>\n"
 
 
