@@ -126,10 +126,10 @@ def load(settings: Settings, file: Path | None, line: str | None) -> int:
 
     A line is a JSON object with one key: transaction, transfer or account. Its fields are those of the Python client,
     with flags by name and with _minor after the names of amounts. Nothing is sent unless every line can be read.
+    An import of history stops at its first refused line.
 
     \b
-    {"transaction": {"id": "order-17", "metadata": {"order": "17"}, "legs": [
-      {"debit_account": "ann", "credit_account": "shop", "amount_minor": 950, "flags": ["pending"]}]}}
+    {"transaction":{"id":"order-17","legs":[{"debit_account":"ann","credit_account":"shop","amount_minor":950}]}}
     """
     if (file is None) == (line is None):
         raise click.UsageError("expected FILE or --line")
@@ -142,8 +142,12 @@ def load(settings: Settings, file: Path | None, line: str | None) -> int:
                 tell_outcome(event.id, outcome)
     code = ExitCode.REFUSED if refused else ExitCode.OK
     told = f"{counts['created']:,} created, {counts['exists']:,} existed already, {len(refused):,} refused."
+    if left := len(events) - counts.total():
+        told += (
+            f" {left:,} not made, because an import leaves no gap: correct the refused line, and run the file again."
+        )
     settings.settle(told, code)
-    value = {"created": counts["created"], "exists": counts["exists"], "refused": refused}
+    value = {"created": counts["created"], "exists": counts["exists"], "refused": refused, "left": left}
     emit(value, is_json=settings.is_json, table=lambda: [told])
     return code
 

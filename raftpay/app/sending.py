@@ -1,22 +1,78 @@
-"""Sends many events in order, in batches of whole chains."""
+"""Sends many events in order, in batches of whole chains.
 
-from collections.abc import Iterable, Iterator
+An imported event must be later than all before it, so one that is passed over can never be added. Hence an import ends
+at its first refusal.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, groupby
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from raftpay.client import Client, Outcome, Outcomes
-from raftpay.errors import ConfigError
-from raftpay.ledger import BATCH_EVENTS_MAX, Account, Result, Transaction, Transfer, TransferFlag
+from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Result, Transaction, Transfer, TransferFlag
 
 Event = Account | Transfer | Transaction
 
 # Events in one call, which has its own deadline. A longer chain is a batch of its own.
 BATCH_EVENTS: Final = 500
+_LINKED: Final = int(TransferFlag.LINKED)
 
 
-def send(client: Client, events: Iterable[Event]) -> Iterator[tuple[Event, Outcome[Result]]]:
-    """Yields each event with its outcome. An earlier run may have sent them."""
+def send(client: Client, events: Sequence[Event]) -> Iterator[tuple[Event, Outcome[Result]]]:
+    """Yields each event with its outcome, up to a refused import. An earlier run may have sent them.
+
+    Raises ConfigError, before anything is sent, if their order cannot work.
+    """
+    _check_imports_first(events)
     for batch in batches(events):
-        yield from zip(batch, _create(client, batch), strict=True)
+        if not _is_imported(batch[0]):
+            yield from zip(batch, _create(client, batch), strict=True)
+            continue
+        for part, outcomes in _import(client, batch):
+            yield from zip(part, outcomes, strict=True)
+            if not all(outcomes):
+                return
+
+
+def _is_imported(event: Event) -> bool:
+    flag = AccountFlag.IMPORTED if isinstance(event, Account) else TransferFlag.IMPORTED
+    return not isinstance(event, Transaction) and bool(event.flags & flag.value)
+
+
+def _check_imports_first(events: Iterable[Event]) -> None:
+    # Accounts and transfers each have their own order of time.
+    undated: dict[bool, str] = {}
+    for event in events:
+        if not _is_imported(event):
+            undated[isinstance(event, Account)] = event.id
+        elif earlier := undated.get(isinstance(event, Account)):
+            raise ConfigError(
+                f"{earlier!r} is not imported, so it would get the present time, and {event.id!r} could never follow "
+                "it: flag it as imported, or move it behind the import. Nothing was sent"
+            )
+
+
+def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], list[Outcome[Result]]]]:  # Any: as below
+    """Sends it in parts, and yields each with its outcomes. In no part is anything made after a refusal."""
+    look_up = client.lookup_accounts if isinstance(batch[0], Account) else client.lookup_transfers
+    try:
+        known = {record.id for record in look_up([event.id for event in batch]) if record}
+    except (NotCommitted, Rejected) as error:
+        raise OutcomeUnknown(error.args[0], "Earlier lines may be in the ledger: send the same again") from error
+    for is_known, group in groupby(_chains(batch), lambda chain: any(event.id in known for event in chain)):
+        chains = list(group)
+        part: list[Any] = [event for chain in chains for event in chain]
+        # The ledger tries a chain that is left open, up to its last event or its first refusal, and then takes it back.
+        tried = [] if is_known else [*_create(client, [replace(one, flags=one.flags | _LINKED) for one in part])]
+        bad = next((at for at, one in enumerate(tried[:-1]) if one.result.wire_name != "linked_event_failed"), None)
+        good = len(part) if bad is None else max(end for end in accumulate(map(len, chains), initial=0) if end <= bad)
+        if good:
+            yield part[:good], [*_create(client, part[:good])]
+        if bad is not None:
+            yield [part[bad]], [tried[bad]]
 
 
 def _create(client: Client, batch: list[Any]) -> Outcomes[Any]:  # Any: events of one kind, and their results
@@ -28,13 +84,14 @@ def _create(client: Client, batch: list[Any]) -> Outcomes[Any]:  # Any: events o
 
 
 def batches(events: Iterable[Event]) -> list[list[Event]]:
-    """Each is of one kind. Raises ConfigError for a chain that no request can hold."""
+    """Each is of one kind, and imported or not. Raises ConfigError for a chain that no request can hold."""
     found: list[list[Event]] = []
-    for chain in _chains(events):
-        if found and type(found[-1][0]) is type(chain[0]) and len(found[-1]) + len(chain) <= BATCH_EVENTS:
+    for _, alike in groupby(_chains(events), lambda chain: (type(chain[0]), _is_imported(chain[0]))):
+        found.append([])
+        for chain in alike:
+            if found[-1] and len(found[-1]) + len(chain) > BATCH_EVENTS:
+                found.append([])
             found[-1] += chain
-        else:
-            found.append(chain)
     return found
 
 
@@ -48,7 +105,7 @@ def _chains(events: Iterable[Event]) -> Iterator[list[Event]]:
                 f"most {BATCH_EVENTS_MAX:,}. Nothing was sent"
             )
         chain.append(event)
-        if isinstance(event, Transaction) or not event.flags & TransferFlag.LINKED.value:
+        if isinstance(event, Transaction) or not event.flags & _LINKED:
             yield chain
             chain = []
     if chain:
