@@ -26,7 +26,7 @@ def send(client: Client, events: Sequence[Event]) -> Iterator[tuple[Event, Outco
 
     Raises ConfigError, before anything is sent, if their order cannot work.
     """
-    _check_imports_first(events)
+    _check_order(events)
     for batch in batches(events):
         if not _is_imported(batch[0]):
             yield from zip(batch, _create(client, batch), strict=True)
@@ -42,16 +42,22 @@ def _is_imported(event: Event) -> bool:
     return not isinstance(event, Transaction) and bool(event.flags & flag.value)
 
 
-def _check_imports_first(events: Iterable[Event]) -> None:
+def _check_order(events: Iterable[Event]) -> None:
     # Accounts and transfers each have their own order of time.
-    undated: dict[bool, str] = {}
+    last: dict[bool, Any] = {}  # Any: an imported event has a timestamp
     for event in events:
-        if not _is_imported(event):
-            undated[isinstance(event, Account)] = event.id
-        elif earlier := undated.get(isinstance(event, Account)):
+        before, last[isinstance(event, Account)] = last.get(isinstance(event, Account)), event
+        if before is None or isinstance(event, Transaction) or not _is_imported(event):
+            continue
+        if not _is_imported(before):
             raise ConfigError(
-                f"{earlier!r} is not imported, so it would get the present time, and {event.id!r} could never follow "
+                f"{before.id!r} is not imported, so it would get the present time, and {event.id!r} could never follow "
                 "it: flag it as imported, or move it behind the import. Nothing was sent"
+            )
+        if event.timestamp <= before.timestamp:
+            raise ConfigError(
+                f"{event.id!r} has the timestamp {event.timestamp}, expected one later than the {before.timestamp} of "
+                f"{before.id!r}: sort the lines by time, and add a nanosecond where two are equal. Nothing was sent"
             )
 
 
