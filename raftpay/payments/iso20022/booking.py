@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from raftpay.client import AsyncClient
-from raftpay.errors import OutcomeUnknown
+from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.ledger import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.layouts import ORDER
@@ -40,6 +40,24 @@ async def open_register(client: AsyncClient, *, deadline_s: float | None = None)
 
 async def begin(client: AsyncClient, message: Message, *, deadline_s: float | None = None) -> Record:
     """Record the message, unless it is known. Raises MessageError if its MsgId is taken, and ClientError."""
+    try:
+        return await _record(client, message, deadline_s)
+    except Rejected as error:
+        if error.code != "role" or not message.returns:
+            raise
+        # A pacs.004 names no account. A limited token records it under the one that pays the money back.
+        aimed = await _with_originals(client, message.returns, deadline_s)
+        originals = await client.lookup_transfers([each.target_id for each in aimed], deadline_s=deadline_s)
+        if None in originals:
+            raise Rejected(
+                "this token may return only payments that its accounts have received", code="role"
+            ) from error
+        message.debtors = {each.credit_account: None for each in originals if each}
+        message.record_ids = [ID_PREFIX + next(iter(message.debtors)) + message.record_ids[0].removeprefix(ID_PREFIX)]
+        return await _record(client, message, deadline_s)
+
+
+async def _record(client: AsyncClient, message: Message, deadline_s: float | None) -> Record:
     # Refused if the caller's token is not for all of them.
     await client.lookup_accounts(list(message.debtors), deadline_s=deadline_s)
     await open_register(client, deadline_s=deadline_s)

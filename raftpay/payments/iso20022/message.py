@@ -78,11 +78,13 @@ class Message:
 
     count: of its payments. content: their digest, which ignores formatting, dates, and the UETRs of a pain.001.
     debtors: the first DEBTORS_MAX accounts that it debits. record_ids: under which the ledger remembers its MsgId.
+    returns: its first DEBTORS_MAX returns, whose debtors only the ledger knows.
     """
 
     def __init__(self) -> None:
         self.parser = Parser()
         self.debtors: dict[str, None] = {}
+        self.returns: list[Transfer] = []
         self.record_ids: list[str] = []
         self._now = datetime.datetime.now(datetime.UTC)
         self._created = self._now
@@ -168,6 +170,8 @@ class Message:
             transfer, names = self._order(block, fields, amount, currency)
         elif kind == RETURN:
             transfer, names = self._return(fields, amount, currency)
+            if len(self.returns) < DEBTORS_MAX:
+                self.returns.append(transfer)
         else:
             transfer, names = self._transfer(fields, amount, currency)
         for tally in (self._all, self._block):

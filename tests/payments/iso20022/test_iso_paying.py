@@ -259,6 +259,14 @@ def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_those_
                         await shop.create_transfer(attempt)
                 with pytest.raises(Rejected):
                     await shop.create_account(Account(FILES, "EUR"))
+
+                received = Payment("E9", "shop", debtor="a")
+                await pay_message(pain001(received, message_id="in"), admin)
+                answers = [await pay_message(pacs004(received, original="in"), each) for each in (shop, shop, admin)]
+                assert [(each.status, each.created) for each in answers] == [("ACSC", 1), ("ACSC", 0), ("ACSC", 0)]
+                for not_received in (Payment("E1"), Payment("unknown")):
+                    with pytest.raises(Rejected):
+                        await pay_message(pacs004(not_received, message_id="R2"), shop)
             assert (await admin.lookup_accounts(["b"]))[0].balance == 2000
 
     run_scenario(scenario)
