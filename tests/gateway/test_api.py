@@ -315,3 +315,20 @@ def test_the_cluster_its_findings_and_its_totals_can_be_read(web, cluster, accou
     assert (seen["takes_payments"], seen["lineage"], seen["backup_age_s"]) == (True, "0", None)
     assert web.get("/v1/findings")["leader"] == seen["leader"]
     assert all(line["is_balanced"] for line in web.get("/v1/trial-balance")["items"])
+
+
+def test_every_refusal_that_spends_the_id_of_a_transaction_says_so(web, accounts):
+    leg = {"debit_account": accounts[0], "credit_account": accounts[1], "amount": "1"}
+
+    mistyped = web("PUT", "/v1/transactions/typo", {"legs": [leg | {"credit_account": accounts[0]}]})
+    too_long = web("PUT", f"/v1/transactions/{'a' * 64}", {"legs": [leg]})
+
+    assert mistyped.verdict == (422, "accounts_must_be_different", "no", "new_id")
+    assert (too_long["retry"], "at most 60" in too_long["detail"]) == ("new_id", True)
+
+
+def test_the_declared_default_of_every_filter_is_accepted(web):
+    for path in ("/v1/accounts", "/v1/transfers"):
+        for one in web.get("/openapi.json")["paths"][path]["get"]["parameters"]:
+            if (default := one["schema"].get("default", [])) != []:
+                web.get(f"{path}?{one['name']}={str(default).lower()}")

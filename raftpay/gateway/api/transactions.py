@@ -51,6 +51,9 @@ async def _make(call: Call, transaction: Transaction) -> TransactionView:
     except ProblemError as error:
         places = {"legs": outcome.leg, "conditions": outcome.condition}
         error.problem.field = next((f"{name}[{at}]" for name, at in places.items() if at is not None), "")
+        if error.problem.retry == "never":
+            # Unlike a transfer, a transaction spends its id with every refusal.
+            error.problem.retry = "new_id"
         raise
     return TransactionView.of(await read_back(call.client.lookup_transactions([transaction.id])))
 
