@@ -168,6 +168,6 @@ def lineage_option(function: Callable[..., int]) -> Callable[..., int]:
         type=click.IntRange(0, 2**64 - 1),
         default=0,
         metavar="NUMBER",
-        help="After a restore with loss, the gateway refuses writes. Reconcile, then give the `lineage` of GET "
-        "/v1/cluster here.",
+        help="After a loss, gateways refuse writes until `raftpay admit`. To let only this one write, give the "
+        "`lineage` of GET /v1/cluster here.",
     )(function)

@@ -60,7 +60,8 @@ SECTIONS: Final = {
         "open": "Open a restored ledger for payments.",
         "standby": "Watch a standby cluster, or let it take over.",
         "recover": "Recover from quorum loss with the surviving disks.",
-        "reconcile": "Compare the ledger before and after a recovery.",
+        "reconcile": "List what a recovery has lost, and bring it back.",
+        "admit": "Let all gateways take writes again after a loss.",
     },
     "Testing": {
         "demo": "Kill the leader under load; check that no payment is lost.",

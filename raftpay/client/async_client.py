@@ -61,6 +61,7 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.types import Step
 from raftpay.operations import (
     AccessInfo,
     AccountAct,
@@ -71,6 +72,7 @@ from raftpay.operations import (
     DigestAt,
     Kind,
     Lookup,
+    LostEvents,
     MemberList,
     NewAccess,
     NewMember,
@@ -301,6 +303,10 @@ class AsyncClient:
         """Return the transaction of each id, in order; None if there is none, or it was refused."""
         return await self._look_up(Operations.lookup_transactions, ids, **how)
 
+    async def lookup_refusals(self, ids: Sequence[str], **how: Unpack[How]) -> list[int]:
+        """Return the number of the CreateTransferResult that spent each id, or 0 if none is known."""
+        return await self._look_up(Operations.lookup_refusals, ids, **how)
+
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
         return await self._ask(Operations.account_transfers, OfAccount(query), **how)
@@ -427,6 +433,14 @@ class AsyncClient:
         accepts_loss: continue without what the other cluster has not backed up, because it is gone or cut off.
         """
         await self._ask(Operations.take_over, TakeOver(accepts_loss), deadline_s=deadline_s)
+
+    async def replay(self, steps: Sequence[Step], *, planned_at: int) -> tuple[int, bytes]:
+        """Bring back lost events, for `raftpay reconcile --apply`. Returns the time, and a number for each event."""
+        return await self._ask(Operations.replay, LostEvents([*steps], planned_at))
+
+    async def admit_writes(self, *, deadline_s: float | None = None) -> None:
+        """Let all gateways take writes again after a loss, as `raftpay admit` does. Safe to repeat."""
+        await self._ask(Operations.admit_writes, Request(), deadline_s=deadline_s)
 
     async def list_access(self, **how: Unpack[How]) -> list[AccessInfo]:
         """Return the access list, in the order in which names were added."""

@@ -2,7 +2,7 @@
 
 A native client stops writing after a restore that may have lost payments, because it remembers the lineage of its
 ledger. A gateway would forget that in a restart, so it never learns one: a write is for the lineage that its caller
-names, or else for the one that the operator gave.
+names, or else for the one that the operator gave, with --lineage or `raftpay admit`.
 """
 
 import asyncio
@@ -26,9 +26,28 @@ def restored(known: int) -> ProblemError:
     return problem(
         "restored",
         f"this write is for lineage {known}, but the ledger has another: it was restored, and acknowledged "
-        "payments may be missing, or it is a test copy. Find out what is missing (`raftpay reconcile`). Then send the "
-        f"`lineage` of GET /v1/cluster in the header {LINEAGE}, or have the gateway started with --lineage",
+        "payments may be missing, or it is a test copy. The operator brings them back (`raftpay reconcile`), and "
+        f"then admits writes (`raftpay admit`, or --lineage). If you send the header {LINEAGE}, find out what is "
+        "missing, and then send the `lineage` of GET /v1/cluster",
     )
+
+
+class Admission:
+    """lineage: that writes are for, unless their callers name another."""
+
+    def __init__(self, lineage: int) -> None:
+        self.lineage, self._epoch_number = lineage, 0
+
+    async def look(self, reader: AsyncClient) -> int:
+        """Follows `raftpay admit`, and returns the lineage. Raises ClientError."""
+        status = await reader.status()
+        if status.epoch.is_admitted is False and not status.is_ready and status.leader_address:
+            status = await reader.status(address=status.leader_address)  # A follower may not know it yet.
+        epoch = status.epoch
+        # Never back to an old site that has returned.
+        if epoch.is_open and epoch.lineage and epoch.is_admitted and epoch.number >= self._epoch_number:
+            self.lineage, self._epoch_number = epoch.lineage, epoch.number
+        return self.lineage
 
 
 class Clients:

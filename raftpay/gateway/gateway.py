@@ -1,8 +1,9 @@
 """Takes a request through the door to its route, and turns every ending into a reply. server.py calls it."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import unquote
@@ -10,11 +11,12 @@ from urllib.parse import unquote
 import msgspec
 from aiohttp import web
 
-from raftpay.errors import BooksRestored, ClientError
+from raftpay.client import AsyncClient
+from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
 from raftpay.gateway import door, reading
 from raftpay.gateway.api import ROUTES
 from raftpay.gateway.asked import Asked
-from raftpay.gateway.clients import Clients, restored
+from raftpay.gateway.clients import Admission, Clients, restored
 from raftpay.gateway.doctors import Doctors
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.foreseen import Foreseen
@@ -32,7 +34,7 @@ _encode: Final = msgspec.json.Encoder().encode
 class Options:
     """addresses: of the nodes' client ports. nodes_ca: their CA; None for a cluster without TLS.
 
-    lineage: the one that writes are for, unless their callers name another.
+    lineage: the one that writes are for, unless their callers name another or `raftpay admit` has.
     """
 
     addresses: Sequence[str]
@@ -53,6 +55,7 @@ class Gateway:
         for route in (*ROUTES, *more_routes):
             self._routes.setdefault(route.path, {})[route.method] = route
         self._held_bytes = 0
+        self._admission = Admission(options.lineage)
 
     async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
@@ -80,24 +83,18 @@ class Gateway:
         route, id_ = self._find(request.method, path)
         token = door.token_of(request) if has_tokens else ""
         is_write = route.method != "GET" and route.writes_ledger
-        lineage = reading.lineage_of(request, self.options.lineage) if is_write else None
+        lineage = reading.lineage_of(request, self._admission.lineage) if is_write else None
         try:
             # Before the body is read, so that strangers cannot fill the memory.
-            known = clients.try_get(token, lineage)
-            client = known or await clients.reader(token, source=request.remote or "")
+            client = clients.try_get(token, lineage) or await clients.reader(token, source=request.remote or "")
             id_ = id_ and reading.check_path_id(id_, route.method)
             call = Call(request, id_, client, self._feeds, self._doctors, self._foreseen)
             length = self._reserve(request, route) if "body" in route.types else 0
             clients.hold(client)
             try:
                 given = await self._read(request, route, length, has_query=bool(query))
-                if lineage is not None:
-                    call.headers[LINEAGE] = str(lineage)
-                    if known is None:
-                        call.client = await clients.writer(token, lineage, reader=client)
-                        clients.hold(call.client)
-                        clients.release(client)
-                reply = await route.handler(call, **given)
+                handle = partial(route.handler, call, **given)
+                reply = await (handle() if lineage is None else self._write(call, handle, token, lineage))
             finally:
                 self._held_bytes -= length
                 clients.release(call.client)
@@ -106,6 +103,36 @@ class Gateway:
         if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
             return reply
         return reply_with(request, _encode(reply), call.status, {"Content-Type": route.gives, **call.headers})
+
+    async def _write(self, call: Call, handle: Callable[[], Awaitable[object]], token: str, lineage: int) -> object:
+        """A write that names no lineage is repeated, under the same ids, for one that has been admitted since."""
+        try:
+            await self._take_writer(call, token, lineage)
+            return await handle()
+        except (ClientError, ProblemError) as error:
+            found = problem_of(error) if isinstance(error, ClientError) else error
+            if found.problem.code != "restored" or LINEAGE in call.request.headers:
+                raise
+            try:
+                self._hand(call, await self._clients.reader(token, source=call.request.remote or ""))
+                if await self._admission.look(call.client) == lineage:
+                    raise
+                await self._take_writer(call, token, self._admission.lineage)
+                return await handle()
+            except NotCommitted as later:
+                if isinstance(error, OutcomeUnknown):
+                    raise OutcomeUnknown(later.args[0], "Send the same request again") from later
+                raise
+
+    async def _take_writer(self, call: Call, token: str, lineage: int) -> None:
+        call.headers[LINEAGE] = str(lineage)
+        if call.client is not self._clients.try_get(token, lineage):
+            self._hand(call, await self._clients.writer(token, lineage, reader=call.client))
+
+    def _hand(self, call: Call, client: AsyncClient) -> None:
+        self._clients.hold(client)
+        self._clients.release(call.client)
+        call.client = client
 
     def _find(self, method: str, path: str) -> tuple[Route, str]:
         """By the path as it was sent, because an id may contain an encoded slash."""

@@ -32,7 +32,7 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
-from raftpay.ledger.types import Unsigned
+from raftpay.ledger.types import Step, Unsigned
 from raftpay.operations.recovery import EpochInfo as EpochInfo
 from raftpay.operations.recovery import FollowingInfo as FollowingInfo
 from raftpay.operations.recovery import Opening as Opening
@@ -102,6 +102,13 @@ class NewTransfers(Request, frozen=True):
 
     events: Annotated[list[Transfer], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
     after: Unsigned | None = None
+
+
+class LostEvents(Request, frozen=True):
+    """planned_at: ledger time. All steps together may have 8,190 events."""
+
+    steps: Annotated[list[Step], Meta(min_length=1, max_length=BATCH_EVENTS_MAX)]
+    planned_at: Unsigned
 
 
 class NewTransactions(Request, frozen=True):
@@ -522,6 +529,10 @@ class Operations:
         "while that is under way: send it again. Replies with the time and 0.",
         look_at=None,
     )
+    replay = Write(
+        LostEvents, tuple[int, bytes], Role.ADMIN, "Brings back lost events. Needs all other roles too.", look_at=None
+    )
+    admit_writes = Write(Request, Outcome, Role.ADMIN, "Lets gateways write again after a loss.", look_at=None)
     add_member = Write(
         NewMember, MembersChanged, Role.ADMIN, "Adds a node, which votes once it has caught up.", look_at="the members"
     )

@@ -34,6 +34,8 @@ class EpochInfo(Struct, frozen=True):
     origin_id: the bootstrap id of the cluster that it was restored from; 0 if it began empty, or an older release
         answers.
     is_copy: it is a test copy (`restore --copy`), and payments made in it are not real.
+    is_admitted: whether gateways write to this lineage unasked: it is 0, or `raftpay admit` has said so. None while a
+        node of an older release is a member, and in a greeting.
     """
 
     number: int = 1
@@ -43,6 +45,7 @@ class EpochInfo(Struct, frozen=True):
     is_ended: bool = False
     origin_id: int = 0
     is_copy: bool = False
+    is_admitted: bool | None = None
 
 
 class Welcome(EpochInfo, frozen=True):

@@ -12,6 +12,7 @@ from raftpay.ledger import Act
 from raftpay.operations import EpochInfo, OpenBooks, Opening, Request, TakeOver
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
+from raftpay.service.after_loss import is_admitted
 from raftpay.service.calls import INVALID, UNAVAILABLE, UNKNOWN, Call, Refusals
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.protection import Inherits, Protection
@@ -24,9 +25,16 @@ _ENDED: Final = "another cluster has taken over this ledger: opened here too, th
 T = TypeVar("T")
 
 
-def described(epoch: Epoch) -> EpochInfo:
+def described(epoch: Epoch, *, is_admitted: bool | None = None) -> EpochInfo:
     return EpochInfo(
-        epoch.number, epoch.is_open, epoch.time, epoch.lineage, epoch.heir != 0, epoch.origin_id, epoch.is_copy
+        epoch.number,
+        epoch.is_open,
+        epoch.time,
+        epoch.lineage,
+        epoch.heir != 0,
+        epoch.origin_id,
+        epoch.is_copy,
+        is_admitted,
     )
 
 
@@ -66,7 +74,8 @@ class Openings:
             self._refusals.refuse(call, error)
         else:
             shown = epoch if epoch.is_open else replace(epoch, time=self._time())
-            opening = Opening(described(shown), len(due), due[:_DUE_MAX])
+            info = described(shown, is_admitted=is_admitted(epoch, self._ledger, self._raft.command_version))
+            opening = Opening(info, len(due), due[:_DUE_MAX])
             if (inheriting := self._must_inherit()) is None:
                 call.answer(opening)
             else:

@@ -21,6 +21,7 @@ from raftpay.operations import (
     Welcome,
 )
 from raftpay.replica.replica import Replica
+from raftpay.service.after_loss import is_admitted
 from raftpay.service.authority import Authority
 from raftpay.service.calls import Call
 from raftpay.service.openings import described
@@ -122,7 +123,9 @@ class Overview:
             ],
             scrub=replace(self._scrubbing.report, damaged=self._scrubbing.damaged),
             founding_id=raft.founding_id,
-            epoch=described(self._machine.epoch),
+            epoch=described(
+                self._machine.epoch, is_admitted=is_admitted(self._machine.epoch, ledger, raft.command_version)
+            ),
             standing=self.authority.standing,
             waits_for=raft.waits_for,
             refusal=refusal,

@@ -23,6 +23,7 @@ from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service import own_accounts, requests
 from raftpay.service.acts import Acts
+from raftpay.service.after_loss import AfterLoss
 from raftpay.service.callers import STRANGER, TAKEN_BACK, bearer, current
 from raftpay.service.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, Refusals
 from raftpay.service.cursors import read_cursor, with_lineage
@@ -80,6 +81,7 @@ class Service:
         self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals, protection=protection)
         self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])
         self.writes = LimitedWrites(config, replica, self.group_commit, self.reads)
+        self.after_loss = AfterLoss(replica, self.group_commit)
         self.acts = Acts(config, replica, self.group_commit, self._refusals)
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
@@ -284,6 +286,8 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.opening: Entry(lambda s, *a: s.openings.opening(*a), _ALL),
     Operations.open_books: Entry(lambda s, *a: s.openings.open_books(*a), _ALL, is_guarded=False),
     Operations.take_over: Entry(lambda s, *a: s.openings.take_over(*a), _ALL, is_guarded=False),
+    Operations.replay: Entry(lambda s, *a: s.after_loss.replay(*a), _ALL),
+    Operations.admit_writes: Entry(lambda s, *a: s.after_loss.admit_writes(*a), _ALL),
     Operations.add_member: Entry(lambda s, *a: s.acts.add_member(*a), _ALL, is_guarded=False),
     Operations.remove_member: Entry(lambda s, *a: s.acts.remove_member(*a), _ALL, is_guarded=False),
     Operations.hand_over: Entry(lambda s, *a: s.acts.hand_over(*a), _ALL, is_guarded=False),

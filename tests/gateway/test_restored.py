@@ -1,9 +1,11 @@
 """After a restore with loss, no gateway takes writes from callers who do not know of it, however new the gateway is."""
 
 import asyncio
+from contextlib import ExitStack
 
 import pytest
 
+from raftpay import Client
 from raftpay.gateway.gateway import Options
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.store import FolderStore
@@ -19,7 +21,9 @@ def before(addresses):
     with in_thread(Options(addresses)) as web:
         web.make("/v1/accounts/a", currency="EUR")
         web.make("/v1/accounts/b", currency="EUR")
-        return web.pay("t1", "a", "b", 1).headers["Raftpay-Lineage"], web.get("/v1/changes?after=end")["next"]
+        lineage = web.pay("t1", "a", "b", 1).headers["Raftpay-Lineage"]
+        # The cursor of an event that the backup lacks.
+        return lineage, web.get("/v1/changes?after=end")["next"].replace("-1-", "-2-")
 
 
 def after(addresses, old_lineage, old_cursor):
@@ -49,5 +53,38 @@ def test_a_new_gateway_refuses_writes_until_it_or_its_caller_is_told(run_cluster
             await (await new.client(await new.leader())).call("open_books")
             await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
             await asyncio.to_thread(after, new.config.client_addresses, *known)
+
+    run_scenario(scenario)
+
+
+def admitting(web, addresses):
+    with in_thread(Options(addresses)) as other, Client(addresses) as client:
+        assert (other.pay("t2", "a", "b", 1).verdict, client.opening().epoch.is_admitted) == (REFUSED, False)
+        client.admit_writes()
+        paid = [gateway.pay("t2", "a", "b", 1) for gateway in (web, other)]
+        lineage = str(client.opening().epoch.lineage)
+        assert [(one.status, one.headers["Raftpay-Lineage"]) for one in paid] == [(201, lineage), (200, lineage)]
+        assert f"admit lineage {lineage}" in [event.act for event in client.changes(follow=False)]
+    body = {"debit_account": "a", "credit_account": "b", "amount": "1"}
+    assert web("PUT", "/v1/transfers/t3", body, Raftpay_Lineage="0").verdict == REFUSED
+
+
+def test_one_act_admits_writes_at_gateways_that_keep_running(run_cluster, tmp_path):  # noqa: F811
+    (target := tmp_path / "target").mkdir()
+
+    async def scenario():
+        with ExitStack() as gateways:
+            async with run_cluster(f"{STEADY}{backup_to(target)}") as old:
+                leader, backups = await old.leader(), Backups(FolderStore(target))
+                await asyncio.to_thread(before, old.config.client_addresses)
+                await until(lambda: backups.states() and backups.history("test").end >= leader.raft.applied_index)
+                new = restored(target, tmp_path / "new")
+                both = [*old.config.client_addresses, *new.config.client_addresses]
+                web = gateways.enter_context(in_thread(Options(both)))
+                assert (await asyncio.to_thread(web.pay, "lost", "a", "b", 1)).status == 201
+            async with running(new):
+                await (await new.client(await new.leader())).call("open_books")
+                await until(lambda: all(node.replica.machine.epoch.is_open for node in new.nodes.values()))
+                await asyncio.to_thread(admitting, web, new.config.client_addresses)
 
     run_scenario(scenario)

@@ -36,6 +36,8 @@ MAY = {
         "opening",
         "open_books",
         "take_over",
+        "replay",  # Its handler asks for the other roles.
+        "admit_writes",
         "add_member",
         "remove_member",
         "hand_over",

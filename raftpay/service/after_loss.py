@@ -1,0 +1,54 @@
+"""What an operator does once a ledger that may lack payments is open: bring them back, then admit writes.
+
+An admission names its lineage, so the next loss ends it, and a switch without loss keeps it. Gateways read it from the
+status (gateway/clients.py). Nodes still refuse a client that states an earlier lineage.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.errors import ProtocolError, TooLargeError
+from raftpay.ledger import BATCH_EVENTS_MAX, Act, Ledger, SetSetting
+from raftpay.ledger.types import SETTINGS_VERSION, Replay
+from raftpay.operations import LostEvents, Request
+from raftpay.replica.epochs import Epoch
+from raftpay.replica.replica import Replica
+from raftpay.service.callers import LOCAL, current
+from raftpay.service.calls import FORBIDDEN, Call
+from raftpay.service.group_commit import GroupCommit
+from raftpay.service.requests import check_act
+
+_ADMITTED: Final = "recovery/admitted"
+
+
+def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | None:
+    """As in EpochInfo."""
+    if not epoch.lineage or ledger.settings.get(_ADMITTED) == b"%d" % epoch.lineage:
+        return True
+    return False if command_version >= SETTINGS_VERSION else None
+
+
+class AfterLoss:
+    """Each public method carries out the operation of its name."""
+
+    def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
+        self._ledger, self._machine, self._group_commit = replica.ledger, replica.machine, group_commit
+
+    def admit_writes(self, call: Call, _: Request) -> None:
+        lineage = self._machine.epoch.lineage
+        act = Act(call.caller.recorded_name, f"admit lineage {lineage}", SetSetting(_ADMITTED, b"%d" % lineage))
+        self._group_commit.submit(call, check_act(act, "`raftpay admit`"), is_single=True)
+
+    def replay(self, call: Call, asked: LostEvents) -> None:
+        # It pays, freezes and grants in the names of others. No token has more than one role.
+        if current(call.caller, self._ledger.access).operations != LOCAL.operations:
+            call.refuse(FORBIDDEN, f"{call.caller.name} may not call replay: that requires a certificate of all roles")
+            return
+        if not self._machine.epoch.lineage:
+            raise ProtocolError("this ledger was never recovered with a loss, so there is nothing to bring back")
+        request = Replay(asked.steps, asked.planned_at, call.caller.recorded_name)
+        if request.weight > BATCH_EVENTS_MAX:
+            raise TooLargeError(f"steps: found {request.weight} events, expected at most {BATCH_EVENTS_MAX}")
+        checked = check_act(request, "`raftpay reconcile --apply`")
+        self._group_commit.submit(call, replace(checked, event_count=request.weight))
