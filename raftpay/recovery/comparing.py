@@ -32,6 +32,7 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.permissions import prefix_of
 from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
 from raftpay.payments.export import has_line
 from raftpay.payments.ids import RETRIED, next_id
@@ -52,10 +53,11 @@ _ANOTHER_RUN: Final = (
 )
 _IN_A_CHAIN: Final = "It is part of a linked chain, which only its sender can send again as a whole"
 _MAKER_ONLY: Final = "It is a hold that only its maker may end, so only its maker can send it again"
+_OF_A_LIMITED_MAKER: Final = "It is the hold of a limited token, which could not end it if somebody else sent it again"
 # The objections whose transfers must not be sent again as they were. The ledger would refuse the first, and spend its
 # id. The second would be paid twice if the refusal is lost as well: the first id of its line is unused then. The third
-# would pass for paid. The fourth would take effect without the rest of its chain. The fifth would get another maker.
-NOT_AS_BEFORE: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN, _MAKER_ONLY)
+# would pass for paid. The fourth would take effect without the rest of its chain. The rest would get another maker.
+NOT_AS_BEFORE: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN, _MAKER_ONLY, _OF_A_LIMITED_MAKER)
 # What becomes of a reservation that is not posted.
 _ENDED: Final = ("voided", "expired")
 _PLACE_BITS: Final = 30
@@ -146,8 +148,8 @@ def compare_transfers(old: Ledger, new: Books, *, certain_until: int, now_ns: in
     old: nothing else uses it. certain_until: ledger time; later transfers in it may never have been committed.
     """
     # What the ledger records of an operator's act has the time of the event before it.
-    since = TransferQuery(time_from=max(0, _shared_until(old, new) - 1), limit=QUERY_LIMIT_MAX)
-    comparison = _Comparison(old, new, certain_until, now_ns)
+    since = TransferQuery(time_from=max(0, shared_until(old, new) - 1), limit=QUERY_LIMIT_MAX)
+    comparison = Comparison(old, new, certain_until, now_ns)
     for records in pages(new.query_transfers, since):
         yield from comparison.made_since(records)
     for records in pages(old.query_transfers, since):
@@ -163,7 +165,7 @@ def pages(ask: Callable[[Query], Page[Item]], query: Query) -> Iterator[list[Ite
         cursor = page.cursor or None
 
 
-def _shared_until(old: Ledger, new: Books) -> int:
+def shared_until(old: Ledger, new: Books) -> int:
     """A time before which both have the same transfers.
 
     No two transfers have the same time, unless they were imported with it. So if a transfer has the same time in both,
@@ -187,11 +189,15 @@ def _is_sent(record: TransferRecord) -> bool:
     return record.debit_account != ACTS
 
 
+def is_conclusion(record: TransferRecord) -> bool:
+    return record.id.startswith(_CONCLUSIONS) and record.debit_account == FILES
+
+
 def _is_retry(record: TransferRecord) -> bool:
     return record.id.startswith(RETRIED) and record.debit_account != FILES
 
 
-class _Comparison:
+class Comparison:
     """Judges transfers, a page at a time. _payments_since: those that the old books do not have.
 
     _retried: payments of now, by the ids with which `--retry-refused` had made them before.
@@ -252,12 +258,10 @@ class _Comparison:
             elif then.id in taken:
                 yield Finding(Fate.OTHERWISE, then, why="A transaction has its id now")
             elif now is None:
-                judged = self._judge(then, targets.get(then.target_id))
                 is_in_chain = (follows_link or self._is_linked) and not then.transaction_id
-                is_in_chain = is_in_chain and judged.fate in (Fate.LOST, Fate.DECIDE)
-                yield Finding(Fate.DECIDE, then, why=_IN_A_CHAIN, hold=judged.hold) if is_in_chain else judged
+                yield self.judge(then, targets.get(then.target_id), is_in_chain=is_in_chain)
             else:
-                yield Finding(Fate.AGAIN if _content(now) == _content(then) else Fate.OTHERWISE, then, now)
+                yield Finding(Fate.AGAIN if _is_same(then, now) else Fate.OTHERWISE, then, now)
 
     def _replaced_runs(self, records: Sequence[TransferRecord]) -> set[str]:
         """Those of these records, and of the runs that made these payments."""
@@ -280,25 +284,33 @@ class _Comparison:
         found = self._new.lookup_transfers(asked) if asked else []
         return {id_: record for id_, record in zip(asked, found, strict=True) if record is not None}
 
-    def _judge(self, then: TransferRecord, target: TransferRecord | None) -> Finding:
+    def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> Finding:
         """What to do about a missing transfer. target: what it posts, voids or reverses, as it is now."""
-        flags, target_status = then.flags, "" if target is None else self._pending_status(target)
-        if then.id.startswith(_CONCLUSIONS) and then.debit_account == FILES:
+        flags, target_status = then.flags, "" if target is None else self.pending_status(target)
+        if is_conclusion(then):
             return Finding(Fate.NOTHING, then, why="`raftpay pay` records it again by itself")
-        if flags & PENDING and self._pending_status(then) in _ENDED:
+        if flags & PENDING and self.pending_status(then) in _ENDED:
             return Finding(Fate.NOTHING, then, why="It held the amount and released it again")
         if flags & VOID and target_status != "pending":
             return Finding(Fate.NOTHING, then, why="The hold that it voided does not exist now")
         if flags & POST and target_status == "posted":
             return Finding(Fate.OTHERWISE, then, why="The hold was posted again, under another id")
-        why = self._objection(then, target_status, target_is_there=target is not None)
+        why = _IN_A_CHAIN if is_in_chain else self._objection(then, target_status, target_is_there=target is not None)
         hold = target if target_status == "pending" else None
         return Finding(Fate.DECIDE if why else Fate.LOST, then, why=why, hold=hold)
 
-    def _pending_status(self, hold: TransferRecord) -> str:
+    def pending_status(self, hold: TransferRecord) -> str:
         """As soon as the books are open: what is due expires then, before anybody can post it."""
         is_due = 0 < hold.timeout_s * 10**9 <= self._now_ns - hold.timestamp
         return "expired" if is_due and hold.pending_status == "pending" else hold.pending_status
+
+    def doubt(self, then: TransferRecord) -> str:
+        """Why the missing transfer may not be owed any more, or ""."""
+        if then.timestamp > self._certain_until:
+            return "It may never have been committed, and its sender may have paid in another way"
+        if then in self._payments_since:
+            return "The same amount was paid between the same accounts since, under another id: perhaps instead of it"
+        return ""
 
     def _objection(self, then: TransferRecord, target_status: str, *, target_is_there: bool) -> str:
         """Why a file cannot bring the transfer back, or must not before a person has decided; "" if it can."""
@@ -308,10 +320,10 @@ class _Comparison:
             return _RETRIED_BY_PAY
         if target_status in _ENDED:
             return _ENDED_SINCE
-        if then.timestamp > self._certain_until:
-            return "It may never have been committed, and its sender may have paid in another way"
-        if then in self._payments_since:
-            return "The same amount was paid between the same accounts since, under another id: perhaps instead of it"
+        if then.pending_status == "pending" and prefix_of(then.by, self._old.access):
+            return _OF_A_LIMITED_MAKER
+        if doubt := self.doubt(then):
+            return doubt
         if then.transaction_id:
             return _objection_to_leg(then, target_is_there=target_is_there)
         if then.target_id or then.pending_status == "posted":
@@ -370,9 +382,19 @@ class _Payments:
             yield place >> 3, 1 << (place & 7)
 
 
+def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
+    """Also if it came back without its hold, which had expired (ledger/replays.py)."""
+    if then.flags & (POST | VOID) and not now.target_id:
+        then = replace(
+            then, flags=then.flags & ~(POST | VOID), target_id="", amount=0 if then.flags & VOID else then.amount
+        )
+    return _content(then) == _content(now)
+
+
 def _content(record: TransferRecord) -> TransferRecord:
     """What its sender decided, under whichever id."""
-    return replace(record, id="", timestamp=0, pending_status="", by="")
+    flags = 0 if record.debit_account == FILES else record.flags
+    return replace(record, id="", flags=flags, timestamp=0, pending_status="", by="")
 
 
 def as_sent(record: TransferRecord) -> Transfer:

@@ -61,11 +61,15 @@ class Tally:
     amounts: dict[str, int] = field(default_factory=dict)
     first: list[str] = field(default_factory=list)
 
-    def add(self, id_: str, currency: str, amount: int = 0) -> None:
+    def add(self, id_: str, currency: str = "", amount: int = 0) -> None:
         self.count += 1
-        self.amounts[currency] = self.amounts.get(currency, 0) + amount
+        if currency:
+            self.add_amount(currency, amount)
         if len(self.first) < _NAMED_MAX:
             self.first.append(id_)
+
+    def add_amount(self, currency: str, amount: int) -> None:
+        self.amounts[currency] = self.amounts.get(currency, 0) + amount
 
 
 @dataclass(slots=True)

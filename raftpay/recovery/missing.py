@@ -1,0 +1,425 @@
+"""Plans what `raftpay reconcile --apply` brings back. replaying.py sends it.
+
+A plan follows from the two ledgers alone, so an interrupted run needs no file: the next plan lacks what has come back.
+It is made page by page, once to show it, once to send it, and once more to see that nothing is left.
+
+1. Refused ids come first: without them a sender who repeats a refused payment would pay it after all.
+2. All else comes in its old order, by chains and transactions.
+3. What has been decided in the new ledger stands. An older freeze, limit or grant never overrides it.
+"""
+
+import dataclasses
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from functools import cached_property
+from itertools import islice
+from typing import Final, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from raftpay.archive.archive import Archive
+from raftpay.archive.shelf import Shelf
+from raftpay.ledger import (
+    QUERY_LIMIT_MAX,
+    Access,
+    Account,
+    AccountFlag,
+    AccountRecord,
+    Act,
+    Change,
+    Command,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Ledger,
+    Operate,
+    OperatorAction,
+    SetSetting,
+    Transaction,
+    TransactionRecord,
+    Transfer,
+    TransferQuery,
+    TransferRecord,
+    UpdateAccount,
+)
+from raftpay.ledger.batches import LINKED
+from raftpay.ledger.books import IMPORTED
+from raftpay.ledger.cursors import Lineages, try_position
+from raftpay.ledger.receipts import Refusal
+from raftpay.ledger.slices import at_once
+from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.types import SpendId, Step
+from raftpay.payments.register import FILES
+from raftpay.recovery.comparing import Books, Comparison, Fate, Finding, as_sent, pages, shared_until
+from raftpay.recovery.undoing import Undoing
+
+# So many records fit into one reply, even if all have the most metadata.
+_ASKED_MAX: Final = 400
+_HOW_OPENED: Final = int(AccountFlag.LINKED | AccountFlag.IMPORTED)
+_ACTIONS: Final = {
+    "account.frozen": OperatorAction.FREEZE,
+    "account.unfrozen": OperatorAction.UNFREEZE,
+    "account.limit_set": OperatorAction.SET_OVERDRAFT_LIMIT,
+}
+_MISTAKE: Final = "It is a mistake that you named"
+_INCLUDE: Final = "If it should come back, add --include"
+_SUSPECT: Final = f"The restore may have been meant to undo it. {_INCLUDE}"
+
+_Effect = Operate | UpdateAccount | Access | SetSetting
+T = TypeVar("T")
+
+
+class LiveBooks(Books, Protocol):
+    """The Client of the new cluster."""
+
+    def lookup_refusals(self, ids: Sequence[str], /) -> list[int]: ...
+
+    def changes(self, after: str, /, *, follow: bool) -> Iterator[Change]: ...
+
+    def replay(self, steps: Sequence[Step], /, *, planned_at: int) -> tuple[int, bytes]: ...
+
+
+class Verdict(Enum):
+    BRING = "bring back"
+    LEFT = "left"
+    """A person must decide. The ledgers do not agree until then."""
+    OMITTED = "omitted"
+    """It is meant to stay out."""
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """Something that is missing: a chain, a transaction, a change, or a refused id.
+
+    kind: a row of the summary. ids: what --include and --skip match; a transaction's own comes first.
+    step: brings it back; None with any other verdict. why: the reason for that. what: a change or an act in words.
+    """
+
+    kind: str
+    ids: Sequence[str]
+    step: Step | None
+    verdict: Verdict = Verdict.BRING
+    why: str = ""
+    records: Sequence[TransferRecord] = ()
+    what: str = ""
+
+    def but(self, verdict: Verdict, why: str) -> "Item":
+        return dataclasses.replace(self, step=None, verdict=verdict, why=why)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Choices:
+    """What the operator has said. A name that ends with * stands for all ids that begin so.
+
+    certain_until, now_ns: as for `compare_transfers`. undoing: makes one for each plan, or None if all was lost by
+    accident. matched: the names that have matched something so far.
+    """
+
+    certain_until: int
+    now_ns: int
+    undoing: Callable[[], Undoing | None] = lambda: None
+    include: Collection[str] = ()
+    skip: Collection[str] = ()
+    matched: set[str] = field(default_factory=set)
+
+    def is_among(self, names: Collection[str], ids: Sequence[str]) -> bool:
+        found = {
+            name for name in names for id_ in ids if id_ == name or (name[-1:] == "*" and id_.startswith(name[:-1]))
+        }
+        self.matched.update(found)
+        return bool(found)
+
+
+def lost_refusals(old: Ledger, archive: Archive | None, new: LiveBooks) -> Iterator[Item]:
+    """The ids that the old ledger had refused, and that are unused in the new one."""
+    row = at_once(old.changes.before(max(0, shared_until(old, new) - 1))).row
+    # One from before command version 4 has no result, and nobody can ask whether a ledger has it.
+    refused = (pair for pair in _refused_since(old, archive, row) if pair[1].result)
+    while some := dict(islice(refused, _ASKED_MAX)):
+        unknown = [id_ for id_, result in zip(some, new.lookup_refusals([*some]), strict=True) if not result]
+        found = zip(unknown, new.lookup_transfers(unknown), new.lookup_transactions(unknown), strict=True)
+        for id_ in (id_ for id_, transfer, transaction in found if transfer is None and transaction is None):
+            yield Item("refused ids", [id_], Step(SpendId(id_, some[id_].result, some[id_].place, some[id_].caller)))
+
+
+def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[tuple[str, Refusal]]:
+    """A refusal has no time, so these are all from the segment of that row on."""
+    if archive is not None:
+        for manifest in (header.manifest for header in archive.sealed.headers[: old.cuts[0].number]):
+            if manifest.rows.last >= row and manifest.failed.count:
+                failed = Shelf(archive.disk, archive.store).segment(manifest).failed
+                if "caller" in failed.texts:
+                    numbers = (failed.numbers[name].tolist() for name in ("result", "place"))
+                    yield from zip(failed.texts["id"], map(Refusal, *numbers, failed.texts["caller"]), strict=True)
+    for rows in (segment.rows() for segment in (*old.segments(), old.open_segment()) if segment.last >= row):
+        yield from zip(rows.failed, rows.refusals, strict=True)
+
+
+class Planner(Comparison):
+    """Makes one plan. Its items may be sent while it goes on.
+
+    _absent: the verdicts on the transfers, and on ("account", id), that do not come back.
+    """
+
+    def __init__(self, old: Ledger, new: LiveBooks, choices: Choices) -> None:
+        super().__init__(old, new, choices.certain_until, choices.now_ns)
+        if old.changes.end is None:
+            old.apply(Command(old.time + 1, []))  # Only since command version 4 is everything an event.
+        self._live, self._choices, self._undoing = new, choices, choices.undoing()
+        self._since = max(0, shared_until(old, new) - 1)
+        self._absent: dict[str | tuple[str, str], Verdict] = {}
+
+    def items(self) -> Iterator[Item]:
+        """Raises ConfigError at the end if a mistake was named that is not among them."""
+        for records in pages(self._new.query_transfers, TransferQuery(time_from=self._since, limit=QUERY_LIMIT_MAX)):
+            for found in self.made_since(records):
+                yield self._settled(Item("transfers", [found.record.id], None, Verdict.LEFT, found.why, [found.record]))
+        units = _units(events_since(self._old, self._since))
+        while some := list(islice(units, _ASKED_MAX)):
+            yield from map(self._settled, self._items_of(some))
+        if self._undoing is not None:
+            self._undoing.check_all_seen()
+
+    def _settled(self, item: Item) -> Item:
+        if item.verdict is not Verdict.OMITTED and self._choices.is_among(self._choices.skip, item.ids):
+            item = item.but(Verdict.OMITTED, "You named it with --skip")
+        if item.verdict is not Verdict.BRING:
+            self._absent.update((record.id, item.verdict) for record in item.records)
+            self._absent.update((("account", id_), item.verdict) for id_ in item.ids if item.kind == "accounts")
+        return item
+
+    def _items_of(self, units: Sequence[list[Change]]) -> Iterator[Item]:
+        events = [event for unit in units for event in unit]
+        ids = [event.transfer.id for event in events if event.transfer is not None]
+        records = [record for part in _parts(ids) for record in self._old.lookup_transfers(part) if record]
+        findings = {found.record.id: found for part in _parts(records) for found in self.made_before(part)}
+        ids = [*findings, *(event.transaction.id for event in events if event.transaction is not None)]
+        spent = {id_ for id_, result in _looked_up(self._live.lookup_refusals, ids).items() if result}
+        accounts = _looked_up(self._new.lookup_accounts, [event.account_id for event in events if event.account_id])
+        for unit in units:
+            if unit[0].account is not None:
+                yield from self._accounts([event.account for event in unit if event.account], accounts)
+            elif unit[0].transfer is None:
+                yield from self._change(unit, accounts.get(unit[0].account_id))
+            elif legs := [findings[one.transfer.id] for one in unit if one.transfer and one.transfer.id in findings]:
+                yield from self._transfers(legs, unit[-1].transaction, spent)
+
+    # ---- accounts
+
+    def _accounts(self, chain: list[AccountRecord], found: dict[str, AccountRecord | None]) -> Iterator[Item]:
+        missing = []
+        for then in chain:
+            if (now := found[then.id]) is None and self._is_mistake(then.id):
+                yield Item("accounts", [then.id], None, Verdict.OMITTED, _MISTAKE)
+            elif now is None:
+                missing.append(then)
+            elif _identity(now) != _identity(then):
+                why = "Its id belongs to an account with another currency, code, reference or flags now"
+                item = Item("accounts", [then.id], None, Verdict.LEFT, f"{why}. If it is the same, add --include")
+                yield from [] if self._choices.is_among(self._choices.include, item.ids) else [item]
+        if missing:
+            events = [_as_opened(one, is_last=one is missing[-1]) for one in missing]
+            yield Item("accounts", [one.id for one in missing], Step(CreateAccounts(events, chain[0].by)))
+
+    def _is_mistake(self, id_: str) -> bool:
+        return self._undoing is not None and self._undoing.is_mistake(id_)
+
+    # ---- changes to accounts, and acts
+
+    @cached_property
+    def _decided(self) -> dict[str, set[int]]:
+        """When each subject was changed in the new ledger. What has come back has its old time there."""
+        times: dict[str, set[int]] = {}
+        for event in self._live.changes(f"@{self._since}" if self._since else "start", follow=False):
+            if event.by and (subject := _subject(event)):
+                times.setdefault(subject, set()).add(event.time)
+        return times
+
+    def _change(self, unit: list[Change], now: AccountRecord | None) -> Iterator[Item]:
+        event, act = unit[0], unit[-1].act
+        times = self._decided.get(_subject(event), set())
+        if event.time in times or (not event.by and now is not None and _is_in_force(event, now)):
+            return
+        change, name = self._effect(event), event.account_id or _subject(event).partition(" ")[2]
+        ids, kind = [name, *([f"act {event.time}"] if act else [])], "account changes" if event.account_id else "acts"
+        item = Item(kind, ids, self._step(unit, change), what=act or _described(event))
+        if change is None:
+            yield Item(kind, ids[-1:], item.step, what=act)
+        elif self._is_mistake(name):
+            yield item.but(Verdict.OMITTED, _MISTAKE)
+        elif event.time < max(times, default=0):
+            yield item.but(Verdict.OMITTED, "It was changed again in the new ledger, and that stands")
+        elif verdict := self._absent.get(("account", event.account_id)):
+            yield item.but(verdict, f"It needs the account {name}")
+        elif self._undoing is None or _is_harmless(change) or self._choices.is_among(self._choices.include, ids):
+            yield item
+        else:
+            yield item.but(Verdict.LEFT, _SUSPECT)
+
+    def _effect(self, event: Change) -> _Effect | None:
+        """None for an act of which only the record comes back, such as a change of members."""
+        if event.metadata is not None:
+            return UpdateAccount(event.account_id, dict(event.metadata), event.by)
+        if event.account_id:
+            return Operate(_ACTIONS[event.kind], event.account_id, event.overdraft_limit or 0, event.by)
+        kind, _, name = _subject(event).partition(" ")
+        if kind == "unit":
+            return SetSetting(f"unit/{name}", self._old.settings.get(f"unit/{name}", b""), expected=b"")
+        # As it was in the end: a token that was revoked later must not be valid for a moment.
+        return self._old.access[name] if kind == "access" else None
+
+    def _step(self, unit: list[Change], change: _Effect | None) -> Step:
+        last = unit[-1]
+        if not last.act:
+            assert isinstance(change, Operate | UpdateAccount), "all others are acts"
+            return Step(change, last.time)
+        (record,) = self._old.lookup_transfers([f"act {last.time}"])
+        assert record is not None, "the event was made from it"
+        assert not isinstance(change, UpdateAccount), "that is no act"
+        return Step(Act(record.reference.removesuffix(f" {last.act}"), last.act, change), last.time)
+
+    # ---- transfers
+
+    def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> Finding:
+        status = "" if target is None else target.pending_status
+        if then.flags & VOID and status not in ("", "pending") and not (is_in_chain or then.transaction_id):
+            return Finding(Fate.NOTHING, then)
+        if status in ("posted", "voided"):
+            return Finding(Fate.OTHERWISE, then, why=f"Its hold was {status} in the new ledger, under another id")
+        return Finding(Fate.LOST, then)
+
+    def _transfers(self, legs: list[Finding], whole: TransactionRecord | None, spent: set[str]) -> Iterator[Item]:
+        if legs[0].record.debit_account == FILES and any(leg.fate is Fate.LOST for leg in legs):
+            # `raftpay pay` ties its own records together, but reads each by itself.
+            legs = [leg for leg in legs if leg.fate is Fate.LOST]
+        revised = legs if self._undoing is None else self._undoing.revise_all(legs)
+        if all(leg.fate in (Fate.AGAIN, Fate.NOTHING) for leg in revised):
+            return
+        records = [leg.record for leg in legs]
+        ids = [*([whole.id] if whole else []), *(record.id for record in records)]
+        item = Item(_kind_of(records, whole), ids, self._made_again(records, whole), records=records)
+        verdict, why = self._obstacle(legs, revised)
+        if verdict is Verdict.BRING and not spent.isdisjoint(ids):
+            verdict, why = Verdict.LEFT, "The new ledger has refused its id: pay it anew if it is still owed"
+        yield self._unless_doubtful(item, revised) if verdict is Verdict.BRING else item.but(verdict, why)
+
+    def _obstacle(self, legs: list[Finding], revised: list[Finding]) -> tuple[Verdict, str]:
+        """What no --include can lift."""
+        if any(leg.fate is Fate.UNDONE for leg in revised):
+            return Verdict.OMITTED, _MISTAKE
+        for leg, later in zip(legs, revised, strict=True):
+            if leg.fate is not Fate.LOST:
+                return Verdict.LEFT, leg.why or later.why or f"The new ledger has {leg.record.id} in another form"
+        for record in (leg.record for leg in legs):
+            for account_id in (record.debit_account, record.credit_account):
+                if verdict := self._absent.get(("account", account_id)):
+                    return verdict, f"It needs the account {account_id}"
+            if verdict := self._absent.get(record.target_id):
+                return verdict, f"It needs the transfer {record.target_id}"
+        return Verdict.BRING, ""
+
+    def _unless_doubtful(self, item: Item, legs: list[Finding]) -> Item:
+        include = self._choices.include
+        if why := next((leg.why.rpartition(": ")[0] for leg in legs if leg.is_withheld), ""):
+            # It may be the refund of a mistake, which no prefix is to sweep in.
+            include = [name for name in include if not name.endswith("*")]
+        else:
+            moving = (one for one in item.records if one.debit_account != FILES and not one.flags & VOID)
+            why = next(filter(None, map(self.doubt, moving)), "")
+        return (
+            item.but(Verdict.LEFT, f"{why}. {_INCLUDE}")
+            if why and not self._choices.is_among(include, item.ids)
+            else item
+        )
+
+    def _made_again(self, records: list[TransferRecord], whole: TransactionRecord | None) -> Step:
+        events = [_as_made(one, is_linked=whole is None and one is not records[-1]) for one in records]
+        expired, by = [one.id for one in records if self.pending_status(one) == "expired"], records[0].by
+        if whole is None:
+            return Step(CreateTransfers(events, by), expired=expired)
+        event = Transaction(whole.id, events, whole.conditions, whole.metadata or None, whole.reverses)
+        return Step(CreateTransactions([event], by), expired=expired)
+
+
+def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
+    """As `Client.changes` with "@time"."""
+    at = at_once(ledger.changes.before(time))
+    while not ledger.changes.is_end(at):
+        page = at_once(ledger.changes.page(at, limit=_ASKED_MAX, lineages=Lineages("0"), since=time))
+        yield from page.items
+        at, time = try_position(page.cursor) or ledger.changes.extent, time if "@" in page.cursor else 0
+
+
+def _units(events: Iterable[Change]) -> Iterator[list[Change]]:
+    """Chains, transactions, and changes with the acts that record them. Expiries follow by themselves."""
+    unit: list[Change] = []
+    for event in (event for event in events if event.kind != "hold.expired"):
+        if (
+            unit
+            and not unit[-1].is_linked
+            and not (event.act and unit[-1].kind in _ACTIONS and event.time == unit[-1].time)
+        ):
+            yield unit
+            unit = []
+        unit.append(event)
+    yield from [unit] if unit else []
+
+
+def _parts(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    return (items[first : first + _ASKED_MAX] for first in range(0, len(items), _ASKED_MAX))
+
+
+def _looked_up(lookup: Callable[[Sequence[str]], list[T]], ids: Sequence[str]) -> dict[str, T]:
+    return {id_: found for part in _parts(ids) for id_, found in zip(part, lookup(part), strict=True)}
+
+
+def _subject(event: Change) -> str:
+    """What a change or an act decides, as "KIND NAME"; "" for other events."""
+    if event.act:
+        verb, name = [*event.act.split(" "), ""][:2]
+        return f"{verb.rpartition('_')[2]} {name}"
+    is_change = event.account_id and event.account is None
+    return f"{event.kind.replace('unfrozen', 'frozen')} {event.account_id}" if is_change else ""
+
+
+def _described(event: Change) -> str:
+    if event.kind not in _ACTIONS:
+        return f"update {event.account_id}"
+    limit = "" if event.overdraft_limit is None else f" {event.overdraft_limit}"
+    return f"{_ACTIONS[event.kind].name.lower()} {event.account_id}{limit}"
+
+
+def _is_in_force(event: Change, now: AccountRecord) -> bool:
+    """Of the notes with which a ledger sums up its state at the switch to command version 4."""
+    return now.status == "frozen" if event.kind == "account.frozen" else now.overdraft_limit == event.overdraft_limit
+
+
+def _is_harmless(change: _Effect) -> bool:
+    """A revocation, or the decimals without which amounts are misread."""
+    return isinstance(change, SetSetting) or (isinstance(change, Access) and not change.role)
+
+
+def _identity(account: AccountRecord) -> object:
+    return account.currency, account.code, account.reference, account.flags & ~_HOW_OPENED
+
+
+def _as_opened(then: AccountRecord, *, is_last: bool) -> Account:
+    flags, metadata = then.flags & ~LINKED if is_last else then.flags, then.metadata or None
+    return Account(
+        then.id, then.currency, then.code, flags, then.reference, then.overdraft_limit, then.created_at, metadata
+    )
+
+
+def _as_made(then: TransferRecord, *, is_linked: bool) -> Transfer:
+    flags = then.flags & ~LINKED | LINKED * is_linked
+    event = replace(as_sent(then), flags=flags, timestamp=then.timestamp if flags & IMPORTED else 0)
+    return replace(event, debit_account="", credit_account="") if flags & REVERSAL else event
+
+
+def _kind_of(records: Sequence[TransferRecord], whole: TransactionRecord | None) -> str:
+    if records[0].debit_account == FILES:
+        return "records of paid files"
+    if whole is not None or len(records) > 1:
+        return "chains" if whole is None else "transactions"
+    return {PENDING: "holds", POST: "posts", VOID: "voids"}.get(records[0].flags & (PENDING | POST | VOID), "transfers")
