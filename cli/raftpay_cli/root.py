@@ -31,6 +31,7 @@ SECTIONS: Final = {
         "transfer": "Move money; hold, post, void, reverse or show a transfer.",
         "transaction": "Make several transfers under one id, all or none.",
         "pay": "Pay each line of a CSV file exactly once; safe to rerun.",
+        "unit": "Record the decimals of your own units.",
         "history": "Show an account's transfers and the balance after each.",
         "statement": "Print an account statement for a period.",
         "search": "Find transfers by reference or metadata.",

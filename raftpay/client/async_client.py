@@ -16,6 +16,7 @@ from typing import Final, Self, TypedDict, Unpack, cast
 
 import msgspec
 
+from raftpay import operations as rows
 from raftpay.client.answers import ACCESS_RESULTS, OPERATOR_RESULTS, Outcome, Outcomes
 from raftpay.client.arguments import (
     ACCOUNT_EVENTS,
@@ -61,27 +62,16 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.results import SettingResult
 from raftpay.ledger.types import Step
 from raftpay.operations import (
     AccessInfo,
-    AccountAct,
-    AccountUpdate,
     Asked,
-    BalanceAt,
-    ChangesAfter,
-    DigestAt,
     Kind,
     Lookup,
     LostEvents,
     MemberList,
-    NewAccess,
-    NewMember,
     NodeStatus,
-    OfAccount,
-    OfAccounts,
-    OfTransfers,
-    OldAccess,
-    OldMember,
     OpenBooks,
     Opening,
     Operation,
@@ -91,9 +81,7 @@ from raftpay.operations import (
     Reply,
     Request,
     Role,
-    SamplesAfter,
     StateDigest,
-    TakeOver,
     TrialBalance,
 )
 from raftpay.wire.rpc import decode_value
@@ -272,7 +260,7 @@ class AsyncClient:
         """Set keys of an account's metadata; None removes a key, and other keys stay. Raises like `operate`."""
         pairs = dict(metadata) if isinstance(metadata, Mapping) else metadata
         return _acted(
-            await self._ask(Operations.update_account, AccountUpdate(account_id, pairs), deadline_s=deadline_s)
+            await self._ask(Operations.update_account, rows.AccountUpdate(account_id, pairs), deadline_s=deadline_s)
         )
 
     async def operate(
@@ -288,8 +276,25 @@ class AsyncClient:
         An action carries no id. If it may have happened, it is not retried but raises OutcomeUnknown at once: a retry
         could overtake a later action. Look at the account before sending it again.
         """
-        request = AccountAct(action, account_id, overdraft_limit)
+        request = rows.AccountAct(action, account_id, overdraft_limit)
         return _acted(await self._ask(Operations.operate, request, deadline_s=deadline_s))
+
+    async def set_unit(self, code: str, decimals: int, *, deadline_s: float | None = None) -> None:
+        """Record the decimals, 0 to 18, of a unit such as USDC. Safe to repeat. Raises Rejected if it has others."""
+        _, refusal = await self._ask(Operations.set_unit, rows.NewUnit(code, decimals), deadline_s=deadline_s)
+        if refusal == SettingResult.CONFLICT:
+            raise invalid("decimals", f"{code} has others, which never change: see `raftpay unit list`")
+        if refusal:
+            raise Rejected("the ledger has 4,096 units, and records no more", code="limit")
+
+    async def units(self, **how: Unpack[How]) -> dict[str, int]:
+        """Return the recorded decimals by code, as `to_minor` and `to_decimal` take them."""
+        try:
+            return await self._ask(Operations.units, Question(), **how)
+        except Rejected as error:
+            if error.code != "unsupported":
+                raise
+            return {}  # None can be recorded while a node runs an older release.
 
     async def lookup_accounts(self, ids: Sequence[str], **how: Unpack[How]) -> list[AccountRecord | None]:
         """Return the account of each id, in order; None if there is none."""
@@ -309,26 +314,26 @@ class AsyncClient:
 
     async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
-        return await self._ask(Operations.account_transfers, OfAccount(query), **how)
+        return await self._ask(Operations.account_transfers, rows.OfAccount(query), **how)
 
     async def account_balances(self, query: AccountQuery, **how: Unpack[How]) -> Page[BalanceRecord]:
         """Return one page of an account's balances after each transfer. `iter_account_balances` returns them all."""
-        return await self._ask(Operations.account_balances, OfAccount(query), **how)
+        return await self._ask(Operations.account_balances, rows.OfAccount(query), **how)
 
     async def balance_at(self, account_id: str, time: int, **how: Unpack[How]) -> BalanceRecord | None:
         """Return the balances of an account at a time (nanoseconds since the epoch), or None if it did not exist."""
-        return await self._ask(Operations.balance_at, BalanceAt(account_id, time), **how)
+        return await self._ask(Operations.balance_at, rows.BalanceAt(account_id, time), **how)
 
     async def query_transfers(self, query: TransferQuery, **how: Unpack[How]) -> Page[TransferRecord]:
         """Return one page of the transfers that match the query.
 
         A page can be empty although later pages have matches: follow its cursor, or use `iter_transfers`.
         """
-        return await self._ask(Operations.query_transfers, OfTransfers(query), **how)
+        return await self._ask(Operations.query_transfers, rows.OfTransfers(query), **how)
 
     async def list_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Page[AccountRecord]:
         """Return one page of the accounts, in order of creation. `iter_accounts` returns them all."""
-        return await self._ask(Operations.list_accounts, OfAccounts(query), **how)
+        return await self._ask(Operations.list_accounts, rows.OfAccounts(query), **how)
 
     def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
         """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""
@@ -370,7 +375,7 @@ class AsyncClient:
         # Waiting makes up for an answer that is a little old.
         read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
-        asked, address = ChangesAfter(after, limit, read=read), check_address(how.get("address"))
+        asked, address = rows.ChangesAfter(after, limit, read=read), check_address(how.get("address"))
         return await self._open_session().tail.page(asked, wait_s=wait_s, deadline_s=deadline_s, address=address)
 
     async def trial_balance(self, **how: Unpack[How]) -> TrialBalance:
@@ -382,7 +387,7 @@ class AsyncClient:
 
         index: the lowest log index that the node must have applied.
         """
-        return await self._ask(Operations.state_digest, DigestAt(index), **aim)
+        return await self._ask(Operations.state_digest, rows.DigestAt(index), **aim)
 
     async def status(self, **aim: Unpack[Aim]) -> NodeStatus:
         """Return how a node sees itself and the cluster: the node at `address`, or any that replies."""
@@ -390,7 +395,7 @@ class AsyncClient:
 
     async def indicators(self, *, after_s: float = 0.0, **aim: Unpack[Aim]) -> Samples:
         """Return a node's indicators, a sample for each second of the last 15 minutes, or those later than after_s."""
-        return await self._ask(Operations.indicators, SamplesAfter(after_s), **aim)
+        return await self._ask(Operations.indicators, rows.SamplesAfter(after_s), **aim)
 
     async def members(self, **aim: Unpack[Aim]) -> MemberList:
         """Return the members of the cluster as a node sees them: the node at `address`, or any that replies."""
@@ -403,15 +408,15 @@ class AsyncClient:
 
         If it may have happened, it is not retried but raises OutcomeUnknown: look at the members.
         """
-        return (await self._ask(Operations.add_member, NewMember(name, peer, client), deadline_s=deadline_s)).index
+        return (await self._ask(Operations.add_member, rows.NewMember(name, peer, client), deadline_s=deadline_s)).index
 
     async def remove_member(self, name: str, *, deadline_s: float | None = None) -> int:
         """Remove a node, alive or dead; a leader hands over first. Returns and raises the same as add_member."""
-        return (await self._ask(Operations.remove_member, OldMember(name), deadline_s=deadline_s)).index
+        return (await self._ask(Operations.remove_member, rows.OldMember(name), deadline_s=deadline_s)).index
 
     async def hand_over(self, name: str, *, deadline_s: float | None = None) -> int:
         """Make that voter the leader and return its term. Safe to repeat. Raises Rejected if it cannot take over."""
-        return await self._ask(Operations.hand_over, OldMember(name), deadline_s=deadline_s)
+        return await self._ask(Operations.hand_over, rows.OldMember(name), deadline_s=deadline_s)
 
     async def opening(self, *, deadline_s: float | None = None) -> Opening:
         """Return what `open_books` will do."""
@@ -432,7 +437,7 @@ class AsyncClient:
 
         accepts_loss: continue without what the other cluster has not backed up, because it is gone or cut off.
         """
-        await self._ask(Operations.take_over, TakeOver(accepts_loss), deadline_s=deadline_s)
+        await self._ask(Operations.take_over, rows.TakeOver(accepts_loss), deadline_s=deadline_s)
 
     async def replay(self, steps: Sequence[Step], *, planned_at: int) -> tuple[int, bytes]:
         """Bring back lost events, for `raftpay reconcile --apply`. Returns the time, and a number for each event."""
@@ -461,7 +466,7 @@ class AsyncClient:
         elif not accounts:
             raise invalid("accounts", f"found {accounts!r}, expected the start of account ids; leave it out for all")
         token = token or new_token(name)
-        request = NewAccess(name, role, hashlib.sha256(token.encode()).digest(), accounts)
+        request = rows.NewAccess(name, role, hashlib.sha256(token.encode()).digest(), accounts)
         _, number = await self._ask(Operations.add_access, request, deadline_s=deadline_s)
         check_known(ACCESS_RESULTS, bytes([number]))
         result = ACCESS_RESULTS.members[number]
@@ -471,7 +476,7 @@ class AsyncClient:
 
     async def remove_access(self, name: str, *, deadline_s: float | None = None) -> None:
         """Revoke a name's access for good, by token and by certificate. Open connections lose it at once."""
-        await self._ask(Operations.remove_access, OldAccess(name), deadline_s=deadline_s)
+        await self._ask(Operations.remove_access, rows.OldAccess(name), deadline_s=deadline_s)
 
     def _open_session(self) -> Session:
         session = self._session

@@ -194,6 +194,8 @@ class Client:
         return changes_of(partial(self.changes_page, limit=limit, **how), after, follow=follow)
 
     changes_page = _blocking(AsyncClient.changes_page)
+    set_unit = _blocking(AsyncClient.set_unit)
+    units = _blocking(AsyncClient.units)
     operate = _blocking(AsyncClient.operate)
     update_account = _blocking(AsyncClient.update_account)
     lookup_transactions = _blocking(AsyncClient.lookup_transactions)

@@ -131,6 +131,11 @@ class AccountAct(Request, frozen=True):
     overdraft_limit: int = 0
 
 
+class NewUnit(Request, frozen=True):
+    code: Annotated[str, Meta(max_length=12)]
+    decimals: Annotated[int, Meta(ge=0, le=18)]
+
+
 class Lookup(Question, frozen=True):
     ids: Annotated[list[str], Meta(max_length=QUERY_LIMIT_MAX)]
 
@@ -472,6 +477,8 @@ class Operations:
         "Freezes an account, unfreezes it, or sets its overdraft limit.",
         look_at="the account",
     )
+    set_unit = Write(NewUnit, Outcome, Role.CONTROLLER, "Records a unit's decimals, for good.", look_at=None)
+    units = Query(Question, dict[str, int], Role.READER, "The recorded decimals of units, by code.")
     lookup_accounts = Query(
         Lookup, list[AccountRecord | None], Role.READER, "The account of each id, in order; null if there is none."
     )

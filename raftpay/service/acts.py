@@ -22,6 +22,8 @@ from raftpay.errors import (
 )
 from raftpay.ledger import ID_LENGTH_MAX, Access, Act, Operate, OperatorAction
 from raftpay.ledger.forms import is_id
+from raftpay.money import AmountError
+from raftpay.money.units import setting_of
 from raftpay.operations import (
     AccountAct,
     Founded,
@@ -29,6 +31,7 @@ from raftpay.operations import (
     MembersChanged,
     NewAccess,
     NewMember,
+    NewUnit,
     OldAccess,
     OldMember,
     Role,
@@ -74,6 +77,14 @@ class Acts:
             self._submit(call, f"{change.action.name.lower()} {change.account_id}{limit}", change)
         else:
             self._group_commit.submit(call, check_act(replace(change, by=call.caller.recorded_name)), is_single=True)
+
+    def set_unit(self, call: Call, asked: NewUnit) -> None:
+        try:
+            change = setting_of(asked.code, asked.decimals)
+        except AmountError as error:
+            raise ProtocolError(f"code: {error}") from error
+        act = Act(call.caller.recorded_name, f"set_unit {asked.code} {asked.decimals}", change)
+        self._group_commit.submit(call, check_act(act, "recording a unit's decimals"), is_single=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from raftpay.errors import ClosedBooksError, CursorLost, NotCommitted, NotLeader
 from raftpay.indicators import Samples
 from raftpay.ledger import ID_LENGTH_MAX, ChangePage, Ledger, UpdateAccount
 from raftpay.ledger.slices import Slices
+from raftpay.money.units import units_in
 from raftpay.operations import Kind, Lookup, OfTransfers, Operation, Operations, Question, Read, Request
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
@@ -263,6 +264,8 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     ),
     Operations.update_account: Entry(Service._update_account, _NAMED),
     Operations.operate: Entry(lambda s, *a: s.acts.operate(*a), _NAMED),
+    Operations.set_unit: Entry(lambda s, *a: s.acts.set_unit(*a), _ALL),
+    Operations.units: _query(lambda ledger, *_: units_in(ledger.settings), _NONE),
     Operations.lookup_accounts: _query(lambda ledger, _, q: ledger.lookup_accounts(q.ids), lambda asked: asked.ids),
     Operations.lookup_transfers: _query(lambda ledger, _, q: ledger.queries.lookup_transfers(q.ids), _NONE),
     Operations.lookup_transactions: _query(

@@ -21,6 +21,7 @@ READING = WATCHING | {
     "query_transfers",
     "list_accounts",
     "trial_balance",
+    "units",
     "changes",
     "lookup_transactions",
     "lookup_refusals",
@@ -29,7 +30,7 @@ MAY = {
     Role.MONITOR: WATCHING,
     Role.READER: READING,
     Role.PAYER: READING | {"create_accounts", "create_transfers", "create_transactions", "update_account"},
-    Role.CONTROLLER: READING | {"operate"},
+    Role.CONTROLLER: READING | {"set_unit", "operate"},
     Role.ADMIN: WATCHING
     | {
         "found",

@@ -1,0 +1,60 @@
+"""`raftpay unit …`: the decimals of units to which ISO 4217 gives none."""
+
+import click
+
+from raftpay import money
+from raftpay.errors import ConfigError
+from raftpay.money.units import setting_of
+from raftpay_cli.amounts import typed_currency
+from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger import open_client
+from raftpay_cli.output import emit, table
+from raftpay_cli.settings import Settings
+
+
+@click.group(cls=Group)
+def unit() -> None:
+    """Record and list the decimals of your own units, such as a token, points or gold."""
+
+
+@unit.command("set")
+@click.argument("code", callback=typed_currency)
+@click.argument("decimals", type=click.IntRange(0, money.EXPONENT_MAX))
+@click.option("--in-use", is_flag=True, help="Record them although CODE already has accounts.")
+@pass_settings
+def set_unit(settings: Settings, code: str, decimals: int, in_use: bool) -> int:
+    """Record that CODE has DECIMALS decimals. They can never be changed.
+
+    \b
+    raftpay unit set USDC 6
+
+    From then on commands and files read and show its amounts with these decimals. Needs the role controller.
+    """
+    setting_of(code, decimals)
+    smallest = f"{money.format(1, code, exponent=decimals)} {code}"
+    with open_client(settings, follows_switch=True) as client:
+        changes_reading = decimals and not in_use and code not in client.units()
+        if changes_reading and any(line.currency == code for line in client.trial_balance().totals):
+            raise ConfigError(
+                f"{code} already has accounts. No stored amount changes, so what is shown as 1 {code} today will read "
+                f"{smallest}, for good. If that is right, add --in-use"
+            )
+        client.set_unit(code, decimals)
+        settings.settle(told := f"{code} has {decimals} decimals: its minor unit is {smallest}.")
+    emit({"code": code, "decimals": decimals}, is_json=settings.is_json, table=lambda: [told])
+    return ExitCode.OK
+
+
+@unit.command("list")
+@pass_settings
+def list_units(settings: Settings) -> int:
+    """List the units whose decimals are recorded."""
+    with open_client(settings, follows_switch=True) as client:
+        units = client.units()
+    shown = table("unit", "decimals", right=["decimals"])
+    for code, decimals in units.items():
+        shown.add_row(code, str(decimals))
+    value = {"units": [{"code": code, "decimals": decimals} for code, decimals in units.items()]}
+    emit(value, is_json=settings.is_json, table=lambda: [shown if units else "No unit has decimals recorded."])
+    return ExitCode.OK

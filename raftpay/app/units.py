@@ -1,0 +1,45 @@
+"""The decimals of units, for programs that keep a client for long. ISO 4217 currencies cost no request."""
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypeVar
+from weakref import WeakKeyDictionary
+
+from raftpay.client import AsyncClient
+from raftpay.ledger import AccountRecord, Change, TransactionRecord, TransferRecord
+from raftpay.money.units import FIXED, NO_UNITS, Units
+
+AnyRecord = AccountRecord | TransferRecord | TransactionRecord | Change
+Record = TypeVar("Record", bound=AnyRecord)
+View = TypeVar("View")
+
+# A unit may get its decimals while it is in use, and lose them in a restore.
+_AGE_S_MAX: Final = 1.0
+# Until when an answer holds, and the decimals of the units that were wanted in that time.
+_known: Final[WeakKeyDictionary[AsyncClient, tuple[float, Units]]] = WeakKeyDictionary()
+
+
+async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
+    """Raises ClientError."""
+    own = {currency for currency in currencies if currency and currency not in FIXED}
+    if not own:
+        return NO_UNITS
+    now, (until, units) = time.monotonic(), _known.get(client, (0.0, NO_UNITS))
+    if now > until:
+        until, units = now + _AGE_S_MAX, NO_UNITS
+    if not own <= units.keys():
+        units = dict.fromkeys((*units, *own), 0) | await client.units()
+        _known[client] = until, units
+    return units
+
+
+async def views_of(client: AsyncClient, view: Callable[[Record, Units], View], records: Sequence[Record]) -> list[View]:
+    """view: the `of` of a class in views.py. Raises ClientError."""
+    units = await units_for(client, [currency for record in records for currency in _currencies(record)])
+    return [view(record, units) for record in records]
+
+
+def _currencies(record: AnyRecord) -> list[str]:
+    if isinstance(record, Change):
+        record = record.transfer or record.account or record.transaction or record
+    return [leg.currency for leg in record.legs] if isinstance(record, TransactionRecord) else [record.currency]

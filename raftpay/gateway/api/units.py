@@ -1,0 +1,17 @@
+"""The decimals of units to which ISO 4217 gives none."""
+
+from msgspec import Struct
+
+from raftpay.app.views import PageOf
+from raftpay.gateway.routes import Call, route
+
+
+class UnitView(Struct):
+    code: str
+    decimals: int
+
+
+@route("GET", "/v1/units")
+async def list_units(call: Call) -> PageOf[UnitView]:
+    """List the units whose decimals are recorded."""
+    return PageOf([UnitView(*unit) for unit in (await call.client.units()).items()], None)
