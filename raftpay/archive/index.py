@@ -116,8 +116,11 @@ class Index:
             found.update((yield from self._ask(partial(sift, places[first : first + _SIFTED_PER_SLICE]), segments)))
         return [ids[place] for place in sorted(found)]
 
-    def find(self, kind: Kind, keys: Packed, among: range) -> Slices[list[tuple[int, int]]]:
-        """The place of each key with each of these ordinals that its fingerprint leads to."""
+    def find(self, kind: Kind, keys: Packed, among: range, count: int | None = None) -> Slices[list[tuple[int, int]]]:
+        """The place of each key with each of these ordinals that its fingerprint leads to.
+
+        count: only the first so many of each key in each run.
+        """
         prints = self.hasher.of(kind, keys)
 
         def find(places: "array[int]", run: Run) -> list[tuple[int, int]]:
@@ -126,7 +129,7 @@ class Index:
             passed = run.sift(prints, places_within(keys, places, run.head.bounds) if kind == Kind.ID else places)
             if len(passed) > 1:
                 run.read_ahead(prints[place] for place in passed)
-            return [(place, ordinal) for place in passed for ordinal in run.ordinals(prints[place], among)]
+            return [(place, one) for place in passed for one in islice(run.ordinals(prints[place], among), count)]
 
         found: list[tuple[int, int]] = []
         for first in range(0, len(prints), _FOUND_PER_SLICE):

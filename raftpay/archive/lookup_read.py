@@ -23,6 +23,8 @@ from raftpay.storage.disk import DiskFile
 
 # Rows further apart are read separately instead of with everything between them.
 _GAP_ROWS: Final = 256
+# The same for texts, on average.
+_GAP_BYTES: Final = 16 * 1024
 # Up to this many rows, plain Python is faster than calling numpy.
 _FEW: Final = 16
 # The sections that are in the order of the rows.
@@ -251,11 +253,12 @@ class Lookup:
             data = self._read(ends, 4 * max(0, first - 1), 4 * (last + 1 - max(0, first - 1)))
             borders = struct.unpack(f"<{len(data) // 4}I", data)
             borders = borders if first else (0, *borders)
-            whole = self._read(section, borders[0], borders[-1] - borders[0])
-            found += [
-                whole[borders[at] - borders[0] : borders[at + 1] - borders[0]].decode()
-                for at in (place - first for place in run)
-            ]
+            spans, base = [(borders[place - first], borders[place - first + 1]) for place in run], borders[0]
+            if borders[-1] - base > len(run) * _GAP_BYTES:
+                found += [self._read(section, start, end - start).decode() for start, end in spans]
+            else:
+                whole = self._read(section, base, borders[-1] - base)
+                found += [whole[start - base : end - base].decode() for start, end in spans]
         return found
 
     # ---- accounts

@@ -4,7 +4,7 @@ A query that spans both asks one part first, then the other for what is still mi
 depends on where the base is. queries.py calls this; ledger.py calls `recall` before it applies a command.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from operator import attrgetter
@@ -19,11 +19,14 @@ from raftpay.ledger.pendings import status_after
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.recent import RecentHistory
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, FailedId, RowQuery, SealedHistory
+from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, FailedId, RowQuery, SealedHistory, Targeting
 from raftpay.ledger.searching import search
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, VOID
 from raftpay.ledger.types import Act, Command, CreateTransactions, CreateTransfers, Replay, SpendId
+
+# How many rows a query has in hand at once. Each may have 8 KiB of metadata.
+ROWS_PER_SLICE: Final = 256
 
 _id_of: Final = attrgetter("id")
 _target_id_of: Final = attrgetter("target_id")
@@ -42,7 +45,7 @@ class NothingSealed:
         yield from ()
         return {}
 
-    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, Sequence[Movement]]]:
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, Targeting]]:
         yield from ()
         return {}
 
@@ -120,14 +123,14 @@ class History:
         )
         paid = [row.row for row in rows if not row.flags & (PENDING | VOID | NOTE)]
         for row, reversals in (yield from self.targeting(paid)).items():
-            books.transfers.reversed_amounts.recalled[row] = sum(reversal.amount for reversal in reversals)
+            books.transfers.reversed_amounts.recalled[row] = reversals.amount
 
     def statuses(self, holds: Sequence[Movement]) -> Slices[list[int]]:
         """Of these pending transfers, as of the first slice."""
         blocks, known = self._books.transfers.blocks[:], [self._books.pendings.try_status(hold.link) for hold in holds]
         wanted = {hold.row for hold, status in zip(holds, known, strict=True) if status is None}
         sealed = (yield from self.targeting(sorted(wanted))) if wanted else {}
-        flags = {row: endings[0].flags for row, endings in sealed.items()}
+        flags = {row: ending.flags for row, ending in sealed.items()}
         # A hold can leave memory before the row that ended it.
         wanted -= flags.keys()
         for block in blocks:
@@ -152,6 +155,20 @@ class History:
             older |= yield from self._find_forgotten([id_ for id_ in ids if id_ and id_ not in older])
         sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, Movement)}
         return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
+
+    def visit(self, ids: Sequence[str], take: Callable[[Movement], None]) -> Slices[None]:
+        """Passes on what `lookup` would find, each row once, without having more than a slice of them in hand."""
+        missing = list(dict.fromkeys(ids))
+        if len(missing) > ROWS_PER_SLICE:
+            asked, missing = missing, []
+            for first in range(0, len(asked), ROWS_PER_SLICE):
+                part = asked[first : first + ROWS_PER_SLICE]
+                for id_, row in zip(part, (yield from self.lookup(part)), strict=True):
+                    missing.append(id_) if row is None else take(row)
+                yield
+        # A row never changes. So only what is missing must be looked up at one moment.
+        for row in filter(None, (yield from self.lookup(missing))):
+            take(row)
 
     def refusals(self, ids: Sequence[str]) -> Slices[list[Refusal | None]]:
         """Why each id was spent; None if it was not."""
@@ -187,7 +204,7 @@ class History:
 
     # By row.
 
-    def targeting(self, rows: Sequence[int]) -> Slices[Mapping[int, Sequence[Movement]]]:
+    def targeting(self, rows: Sequence[int]) -> Slices[Mapping[int, Targeting]]:
         """For each of the rows, those that post, void, expire or reverse it, in the blocks that are dropped by now."""
         return self._sealed.targeting(rows, end=self._books.transfers.blocks[0].first)
 

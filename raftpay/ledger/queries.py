@@ -7,12 +7,14 @@ new transfers arrive and old ones leave memory.
 
 import re
 from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, get_args
+
+from msgspec.structs import replace
 
 from raftpay.ledger.account_index import AccountIndex
 from raftpay.ledger.books import Books
-from raftpay.ledger.history import History
+from raftpay.ledger.history import ROWS_PER_SLICE, History
 from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.notes import details
 from raftpay.ledger.pendings import STATUS_NAMES
@@ -35,7 +37,7 @@ from raftpay.ledger.records import (
 )
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, RowQuery
-from raftpay.ledger.slices import Slices
+from raftpay.ledger.slices import Answer, Slices
 from raftpay.ledger.transfers import NOTE, PENDING
 from raftpay.ledger.types import TIME_MAX
 
@@ -151,25 +153,41 @@ class Queries:
         rows = map(accounts.rows.get, ids)
         return [None if row is None else accounts.record(row) for row in rows]
 
-    def lookup_transfers(self, ids: Sequence[str]) -> Slices[list[TransferRecord | None]]:
-        found = yield from self._all.lookup(ids)
-        # A transaction's id finds its note.
-        rows = [None if row is None or row.flags == NOTE else row for row in found]
-        records = iter((yield from self._records([row for row in rows if row is not None])))
-        return [None if row is None else next(records) for row in rows]
+    def lookup_transfers(
+        self, ids: Sequence[str], keep: Callable[[TransferRecord], TransferRecord | None] = lambda record: record
+    ) -> Slices[list[TransferRecord | None]]:
+        """keep: what to return of a transfer, which has no status yet. Called as each is found, and may raise."""
+        found, holds = dict[str, TransferRecord](), list[Movement]()
+
+        def take(row: Movement) -> None:
+            # A transaction's id finds its note.
+            if row.flags != NOTE and (record := keep(self.record_of(row, ""))):
+                found[row.id] = record
+                if row.flags & PENDING:
+                    holds.append(replace(row, metadata=""))
+
+        yield from self._all.visit(ids, take)
+        for hold, status in zip(holds, (yield from self._all.statuses(holds)), strict=True):
+            found[hold.id] = replace(found[hold.id], pending_status=STATUS_NAMES[status])
+        return list(map(found.get, ids))
 
     def lookup_transactions(self, ids: Sequence[str], prefix: str = "") -> Slices[list[TransactionRecord | None]]:
         """prefix: of the accounts that the caller may see."""
-        found: list[TransactionRecord | None] = []
-        for note in (yield from self._all.lookup(ids)):
-            if note is None or note.flags != NOTE:
-                found.append(None)
-                continue
+        return self.map_transactions(ids, prefix, lambda record: record)
+
+    def map_transactions(
+        self, ids: Sequence[str], prefix: str, keep: Callable[[TransactionRecord], Answer]
+    ) -> Slices[list[Answer | None]]:
+        """The same, with only one of them in hand at a time. keep: what to return of each; it may raise."""
+        found, spans = dict[str, Answer](), list[tuple[int, int]]()
+        yield from self._all.visit(ids, lambda row: spans.append((row.link, row.row)) if row.flags == NOTE else None)
+        for first, last in spans:
             yield
-            legs = yield from self._all.balanced_rows(note.link, note.row)
+            *legs, note = yield from self._all.balanced_rows(first, last + 1)
             records = yield from self._records([leg.movement for leg in legs])
-            found.append(transaction_of(note, legs, records, prefix))
-        return found
+            if record := transaction_of(note.movement, legs, records, prefix):
+                found[record.id] = keep(record)
+        return list(map(found.get, ids))
 
     def lookup_refusals(self, ids: Sequence[str], caller: str | None = None) -> Slices[list[int]]:
         """The number of the result that spent each id; 0 if there is none. caller: if limited, as in `refusals`."""
@@ -178,7 +196,11 @@ class Queries:
 
     def refusals(self, ids: Sequence[str], prefix: str = "") -> Slices[list[Refusal | None]]:
         """Why each id was spent; None if it was not. prefix: only the refusals of callers with that prefix count."""
-        found, access = (yield from self._all.refusals(ids)), self._books.access
+        found, access = list[Refusal | None](), self._books.access
+        for first in range(0, len(ids), ROWS_PER_SLICE):
+            if first:
+                yield
+            found += yield from self._all.refusals(ids[first : first + ROWS_PER_SLICE])
         return [one if one and prefix in ("", prefix_of(one.caller, access)) else None for one in found]
 
     def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
@@ -210,20 +232,38 @@ class Queries:
         span = yield from self._all.rows_between(query.time_from, query.time_to)
         span = _resumed(span, cursor, newest_first=newest_first)
         asked, rest = _row_query(query, span, TRANSFERS_PER_PAGE_MAX if prefix or _has_second_key(query) else limit)
-        rows = yield from self._all.rows(asked)
-        found: list[Movement] = []
-        looked_at = size = 0
-        for row in rows:
-            looked_at += 1
-            if self._matches(row, query, prefix):
-                found.append(row)
-                size += len(row.metadata)
-                if len(found) == limit or size > METADATA_PER_PAGE_MAX:
-                    break
-        if looked_at < len(rows) or len(rows) == asked.limit:
-            next_row = rows[looked_at - 1].row + (-1 if newest_first else 1)
+        found, last = yield from self._search(asked, query, prefix)
+        if last is not None:
+            next_row = last + (-1 if newest_first else 1)
             rest = next_row if span[0] <= next_row < span[1] else None
         return Page((yield from self._records(found)), write_cursor(_TRANSFERS, rest, newest_first=newest_first))
+
+    def _search(self, asked: RowQuery, query: TransferQuery, prefix: str) -> Slices[tuple[list[Movement], int | None]]:
+        """The matches of a page, and the last row that it has looked at if there may be more.
+
+        Rows that the caller may not see are counted apart, so that a cursor does not betray a few of them.
+        """
+        found, ids = list[Movement](), self._books.accounts.ids
+        looked_at = hidden = size = last = 0
+        part = replace(asked, limit=min(asked.limit, ROWS_PER_SLICE))
+        while True:
+            rows = yield from self._all.rows(part)
+            for row in rows:
+                if prefix and not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
+                    hidden += 1
+                elif len(found) == query.limit or size > METADATA_PER_PAGE_MAX:
+                    return found, last
+                else:
+                    looked_at, last = looked_at + 1, row.row
+                    if self._matches(row, query):
+                        found.append(row)
+                        size += len(row.metadata)
+                if asked.limit in (looked_at, hidden):
+                    return found, row.row
+            if len(rows) < part.limit:
+                return found, None
+            part = replace(part, last=rows[-1].row) if part.newest_first else replace(part, first=rows[-1].row + 1)
+            yield
 
     def ahead_of(self, query: TransferQuery) -> Slices[None] | None:
         """Reads what `query_transfers` is about to need of the sealed history, which never changes. None if nothing."""
@@ -231,7 +271,7 @@ class Queries:
             return None
         return self._all.read_ahead(_row_query(query, (0, self._books.transfers.base), 0)[0])
 
-    def _matches(self, row: Movement, query: TransferQuery, prefix: str) -> bool:
+    def _matches(self, row: Movement, query: TransferQuery) -> bool:
         accounts = self._books.accounts
         return (
             query.reference in (None, row.reference)
@@ -239,10 +279,10 @@ class Queries:
             and query.currency in (None, accounts.currencies[row.debit])
             and query.time_from <= row.timestamp <= query.time_to
             and _has_pairs(row.metadata, query.metadata)
-            and (not prefix or is_shown(accounts.ids[row.debit], prefix) or is_shown(accounts.ids[row.credit], prefix))
         )
 
-    def list_accounts(self, query: AccountsQuery) -> Slices[Page[AccountRecord]]:
+    def list_accounts(self, query: AccountsQuery, *, is_limited: bool = False) -> Slices[Page[AccountRecord]]:
+        """is_limited: to the prefix of the query. The cursor of a search then tells nothing of other accounts."""
         check_limit(query.limit)
         if query.status is not None and query.status not in get_args(AccountStatus):
             raise ValueError(f"status: found {query.status!r}, expected one of {', '.join(get_args(AccountStatus))}")
@@ -261,6 +301,14 @@ class Queries:
                 and (not query.metadata or _has_pairs(accounts.metadata_of(row), query.metadata))
             )
 
+        if keys and is_limited:
+            candidates, matches = rows[bisect_left(rows, cursor or 0) :], list[int]()
+            for first in range(0, len(candidates), ROWS_PER_SLICE):
+                matches += filter(is_asked_for, candidates[first : first + ROWS_PER_SLICE])
+                if len(matches) > query.limit:
+                    break
+                yield
+            rows = matches
         found: list[int] = []
         place, size = bisect_left(rows, cursor or 0), 0
         for row in rows[place : place + (TRANSFERS_PER_PAGE_MAX if keys else ROWS_PER_PAGE_MAX)]:

@@ -41,6 +41,16 @@ class FailedId(Struct, frozen=True, gc=False):
     refusal: Refusal = NO_REFUSAL
 
 
+class Targeting(Struct, frozen=True, gc=False):
+    """The rows that target one row. flags: of all of them together. amount: their sum."""
+
+    flags: int = 0
+    amount: int = 0
+
+    def plus(self, flags: int, amount: int) -> "Targeting":
+        return Targeting(self.flags | flags, self.amount + amount)
+
+
 class RowQuery(Struct, frozen=True):
     """Selects from the rows [first, last), in ascending or descending order.
 
@@ -141,9 +151,9 @@ class SealedHistory(Protocol):
     def find(self, ids: Sequence[str]) -> Slices[Mapping[str, Movement | FailedId]]:
         """What is sealed under these ids; unknown ids are absent. Reads a few files per slice."""
 
-    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, Sequence[Movement]]]:
-        """For each of the rows, those before row `end` that post, void, expire or reverse it, ascending. Rows that have
-        none are absent.
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, Targeting]]:
+        """For each of the rows, those before row `end` that post, void, expire or reverse it. Rows that have none are
+        absent. Asking again for a row with many reversals must read only the new ones.
         """
 
     def end_before(self, time: int) -> Slices[int]:

@@ -7,7 +7,16 @@ from operator import eq
 from typing import TypeVar
 
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, Balances, FailedId, RowQuery, SegmentRows
+from raftpay.ledger.sealed import (
+    AccountRow,
+    AccountRows,
+    BalancedRow,
+    Balances,
+    FailedId,
+    RowQuery,
+    SegmentRows,
+    Targeting,
+)
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, NOTE, POST, TARGETED, VOID, balance_change
 
@@ -85,10 +94,13 @@ class SealedInMemory:
         yield
         return {id_: self.by_id[id_] for id_ in ids if id_ in self.by_id}
 
-    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, list[Movement]]]:
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[dict[int, Targeting]]:
         yield
-        later = [movement for movement in self.movements if movement.row < end and movement.flags & TARGETED]
-        return {row: found for row in rows if (found := [movement for movement in later if movement.link == row])}
+        found, wanted = {}, set(rows)
+        for one in self.movements:
+            if one.row < end and one.flags & TARGETED and one.link in wanted:
+                found[one.link] = found.get(one.link, Targeting()).plus(one.flags, one.amount)
+        return found
 
     def end_before(self, time: int) -> Slices[int]:
         yield

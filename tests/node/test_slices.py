@@ -4,6 +4,7 @@ Work is counted, not timed: the calls of functions between two pauses, against t
 reads of the disk, which may be slow.
 """
 
+import cProfile
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
@@ -14,7 +15,16 @@ import pytest
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.archive.plain_store import PlainStore
-from raftpay.ledger import Account, AccountQuery, AccountsQuery, Ledger, Transfer, TransferFlag, TransferQuery
+from raftpay.ledger import (
+    Account,
+    AccountQuery,
+    AccountsQuery,
+    CreateTransferResult,
+    Ledger,
+    Transfer,
+    TransferFlag,
+    TransferQuery,
+)
 from raftpay.ledger.slices import Job, Slices, at_once
 from raftpay.ledger.types import BATCH_EVENTS_MAX, TIME_MAX, Command, CreateAccounts, CreateTransfers
 from raftpay.ledger.window import WindowSizes
@@ -184,3 +194,30 @@ def test_an_answer_is_the_same_when_rows_leave_the_memory_between_its_slices(nam
 
     assert answer == expected
     assert dropped > 6
+
+
+@pytest.mark.parametrize("between", [0, 150])
+def test_a_refund_reads_only_the_refunds_that_were_sealed_since_the_last(between: int) -> None:
+    books, count = Books(made=0), 150 if between else 5000
+    ledger = books.ledger
+
+    def refund(id_: str, amount: int = 1) -> Transfer:
+        return Transfer(id_, "", "", amount, flags=TransferFlag.REVERSAL, target_id="pool")
+
+    def seal(*events: Transfer) -> list[int]:
+        (answer,) = ledger.apply(Command(ledger.time + 1, [CreateTransfers([*events, *books.new(PER_SEGMENT)])]))
+        finish(books.archive.seal(ledger.segments()[-1].rows()))
+        ledger.drop_before(books.archive.segments)
+        for _ in range(2):
+            ledger.apply(Command(ledger.time + 1, []))
+        return answer.results[: len(events)]
+
+    parts = (one for number in range(count) for one in (refund(f"r{number}"), *books.new(between)))
+    seal(Transfer("pool", "a0", "a1", count + 3), *parts)
+    assert seal(refund("first")) == [0]
+
+    calls = cProfile.Profile()
+    calls.runcall(finish, books.apply([refund("second")]))
+
+    assert sum(one.callcount for one in calls.getstats()) < 1500
+    assert seal(refund("too-much", 2), refund("last")) == [CreateTransferResult.EXCEEDS_REVERSIBLE_AMOUNT, 0]
