@@ -14,7 +14,8 @@ from raftpay.client import Outcome
 from raftpay.ledger import OperatorResult
 from raftpay.ledger.records import AccountRecord, AccountsQuery
 from raftpay.ledger.types import AccountFlag, OperatorAction
-from raftpay_cli.amounts import MINOR_HELP, parse_for, show, typed_currency
+from raftpay.money.units import FIXED, check_agree
+from raftpay_cli.amounts import MINOR_HELP, figure, parse_for, show, typed_currency
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import collect, not_found, open_client, record_value, result_value, tell_refusal
@@ -24,6 +25,9 @@ from raftpay_cli.pay import load
 from raftpay_cli.settings import Settings
 
 LIST_LIMIT: Final = 100
+_OWN_UNIT: Final = (
+    "If it is your own unit, record its decimals with `raftpay unit set`, or count it in whole numbers: --own-currency"
+)
 _FLAGS: Final = {"no_overdraft": "debits_must_not_exceed_credits", "no_surplus": "credits_must_not_exceed_debits"}
 
 
@@ -59,13 +63,16 @@ def create(settings: Settings, /, account_id: str, currency: str, minor: bool, o
     raftpay account create bob EUR --overdraft-limit 500.00
     raftpay account create bob:points POINTS --own-currency
     """
-    if not own_currency:
-        money.check_listed(currency, otherwise="If it is your own unit, counted in whole numbers: --own-currency")
-    if given["overdraft_limit"] is not None:
-        given["overdraft_limit"] = parse_for(account_id, currency, given["overdraft_limit"], is_minor=minor)
     flags = [flag for option, flag in _FLAGS.items() if given[option]]
-    event = account_of({**given, "id": account_id, "currency": currency, "flags": flags})
     with open_client(settings, follows_switch=True) as client:
+        recorded = {} if currency in FIXED else client.units()
+        if own_currency:
+            check_agree({currency: 0}, recorded)
+        elif currency not in recorded:
+            money.check_listed(currency, otherwise=_OWN_UNIT)
+        if given["overdraft_limit"] is not None:
+            given["overdraft_limit"] = parse_for(account_id, currency, given["overdraft_limit"], is_minor=minor)
+        event = account_of({**given, "id": account_id, "currency": currency, "flags": flags})
         outcome = client.create_accounts([event])[0]
         if outcome.is_ok:
             settings.settle(f"The account {account_id} is open.")
@@ -210,9 +217,9 @@ def _table(records: list[AccountRecord]) -> Table:
             record.id,
             record.currency,
             word(record.status),
-            money.format(record.balance, record.currency),
-            money.format(record.credits_pending, record.currency),
-            money.format(record.debits_pending, record.currency),
-            money.format(record.overdraft_limit, record.currency) if has_limit else "free",
+            figure(record.balance, record.currency),
+            figure(record.credits_pending, record.currency),
+            figure(record.debits_pending, record.currency),
+            figure(record.overdraft_limit, record.currency) if has_limit else "free",
         )
     return shown

@@ -6,13 +6,30 @@ readings are the same, and whole numbers are right. Regional forms such as 1.234
 """
 
 import re
+from collections.abc import Callable
+from functools import cache
 from typing import Final
+
+import click
 
 from raftpay import money
 from raftpay.ledger.types import AMOUNT_MAX
 from raftpay.money import written
+from raftpay.money.units import FIXED, NO_UNITS, Units, decimals_of
 
 MINOR_HELP: Final = "The amount is in minor units (cents): 1234 is 12.34 EUR."
+_UNITS: Final = "raftpay.units"
+
+
+def use_units(ask: Callable[[], Units]) -> None:
+    """Tells the running command where to learn the recorded decimals. It asks only if it meets a unit that needs it."""
+    click.get_current_context().meta[_UNITS] = cache(ask)
+
+
+def decimals(currency: str) -> int:
+    """Raises ClientError."""
+    context = None if not currency or currency in FIXED else click.get_current_context(silent=True)
+    return decimals_of(currency, context.meta.get(_UNITS, dict)() if context else NO_UNITS)
 
 
 def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
@@ -23,14 +40,14 @@ def parse_amount(text: str, currency: str, *, is_minor: bool) -> int:
                 f"{text!r} is not a number of minor units: with --minor write digits only, at most {AMOUNT_MAX}"
             )
         return int(text)
-    if money.exponent_of(currency) > 0 and re.fullmatch(r"[0-9]+", text, re.ASCII):
-        as_minor = money.format(int(text), currency)
-        zeros = "0" * money.exponent_of(currency)
+    if decimals(currency) > 0 and re.fullmatch(r"[0-9]+", text, re.ASCII):
+        as_minor = figure(int(text), currency)
+        zeros = "0" * decimals(currency)
         raise money.AmountError(
             f"{text} could mean {text}.{zeros} {currency} or {as_minor} {currency}: "
             f"write {text}.{zeros} for the one, {as_minor} (or {text} with --minor) for the other"
         )
-    return money.parse(_plain(text, currency), currency)
+    return money.parse(_plain(text, currency), currency, exponent=decimals(currency))
 
 
 def parse_for(account_id: str, currency: str, text: str, *, is_minor: bool) -> int:
@@ -42,7 +59,7 @@ def parse_for(account_id: str, currency: str, text: str, *, is_minor: bool) -> i
 
 
 def _plain(text: str, currency: str) -> str:
-    found, places = written.split(text), money.exponent_of(currency)
+    found, places = written.split(text), decimals(currency)
     # A shell makes .50 of $1.50, and 12 345 may be two arguments.
     if found is None or re.fullmatch(r"[.,].*|[0-9 ]+", text):
         return text
@@ -71,6 +88,11 @@ def typed_currency(_context: object, _parameter: object, text: str | None) -> st
     return text and written.currency_code(text)
 
 
+def figure(amount: int, currency: str) -> str:
+    """12.34."""
+    return money.format(amount, currency, exponent=decimals(currency))
+
+
 def show(amount: int, currency: str) -> str:
     """12.34 EUR."""
-    return f"{money.format(amount, currency)} {currency}"
+    return f"{figure(amount, currency)} {currency}"

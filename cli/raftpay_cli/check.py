@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -10,9 +11,10 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from raftpay import money
+from raftpay.client import Client
 from raftpay.errors import CorruptionError, FormatVersionError
 from raftpay.ops.check import ANSWER_TIMEOUT_S, Check, NodeBooks, check_books
+from raftpay_cli.amounts import figure, use_units
 from raftpay_cli.check_history import history_tables, history_value
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -59,6 +61,7 @@ def check(settings: Settings, deep: bool, data: tuple[Path, ...]) -> int:
     if not data:
         view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
         outcome = check_books(view.member_addresses, deadline_s=settings.deadline_s, certificate=settings.certificate())
+        use_units(partial(_units, settings, outcome))
         directories = view.data_directories(settings.data_directories()) if deep else {}
     history = _check_history(directories, outcome) if deep else None
     value = {} if outcome is None else _value(outcome)
@@ -71,6 +74,12 @@ def check(settings: Settings, deep: bool, data: tuple[Path, ...]) -> int:
         # Its own books are balanced, but they could not be compared with any others.
         return ExitCode.NOT_COMMITTED
     return ExitCode.OK if is_good else ExitCode.REFUSED
+
+
+def _units(settings: Settings, outcome: Check) -> dict[str, int]:
+    """Like the sums, they come from a node's own copy, and need no leader."""
+    with Client([node.address for node in outcome.nodes], certificate=settings.certificate(), read="local") as client:
+        return client.units()
 
 
 def _check_history(directories: dict[str, Path], outcome: Check | None) -> "DeepCheck":
@@ -141,7 +150,7 @@ def _totals_table(outcome: Check) -> Table:
     for node in outcome.nodes:
         for line in node.totals.totals if node.problem is None and node.totals is not None else ():
             sums = (line.debits_posted, line.credits_posted, line.debits_pending, line.credits_pending)
-            amounts = [money.format(amount, line.currency) for amount in sums]
+            amounts = [figure(amount, line.currency) for amount in sums]
             verdict = word("ok" if line.is_balanced else "differs")
             shown.add_row(node.name, line.currency, f"{line.accounts:,}", *amounts, verdict)
     return shown

@@ -9,13 +9,13 @@ import click
 import msgspec
 from rich.table import Table
 
-from raftpay import money
 from raftpay.app.views import names_of
 from raftpay.client import Client
 from raftpay.client.paging import items_of
 from raftpay.ledger import QUERY_LIMIT_MAX
 from raftpay.ledger.records import AccountQuery, AccountRecord, BalanceRecord, Page, TransferRecord
 from raftpay.ledger.types import TransferFlag
+from raftpay_cli.amounts import figure
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import collect, not_found, open_client, record_value
@@ -117,11 +117,11 @@ def _table(account: AccountRecord, lines: list[Line]) -> Table:
 def _cells(account: AccountRecord, line: Line, *, nothing: str = "") -> list[str]:
     """Those from the transfer to its reference."""
     change, transfer = line
-    after = money.format(change.balance, account.currency)
+    after = figure(change.balance, account.currency)
     if transfer is None:
         kind = "not known" if change.transfer_id else "expired"
         return [change.transfer_id or nothing, nothing, kind, "", "", after, ""]
-    amount = money.format(transfer.amount, account.currency)
+    amount = figure(transfer.amount, account.currency)
     if transfer.debit_account == account.id:
         return [transfer.id, transfer.credit_account, _kind(transfer), amount, "", after, transfer.reference]
     return [transfer.id, transfer.debit_account, _kind(transfer), "", amount, after, transfer.reference]

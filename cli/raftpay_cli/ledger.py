@@ -6,6 +6,7 @@ No command lives here.
 import contextlib
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -18,6 +19,7 @@ from raftpay.ledger.records import QUERY_LIMIT_MAX, AccountRecord, TransactionRe
 from raftpay.ledger.results import Result
 from raftpay.ledger.types import AccountFlag, TransferFlag
 from raftpay.ops.routes import ledger_addresses, try_status
+from raftpay_cli.amounts import use_units
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import say
 from raftpay_cli.root import complain
@@ -36,12 +38,21 @@ def open_client(settings: Settings, *, follows_switch: bool = False) -> Iterator
     follows_switch: see `payment_addresses`.
     """
     addresses = payment_addresses(settings) if follows_switch and not settings.is_local else settings.addresses()
-    with Client(
+    connect = partial(
+        Client,
         addresses[:1] if settings.is_local else addresses,
         deadline_s=settings.deadline_s,
         certificate=settings.certificate(),
         read="local" if settings.is_local else "linearizable",
-    ) as client:
+    )
+
+    def units() -> dict[str, int]:
+        # Most commands print after their client is closed.
+        with connect() as other:
+            return other.units()
+
+    use_units(units)
+    with connect() as client:
         yield client
 
 

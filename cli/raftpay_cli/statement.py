@@ -12,7 +12,6 @@ from typing import Any, Final
 import click
 import msgspec
 
-from raftpay import money
 from raftpay.app.periods import Period
 from raftpay.app.statement import Line, Statement
 from raftpay.ledger.records import BalanceRecord
@@ -20,6 +19,7 @@ from raftpay.ledger.types import TIME_MAX, TransferFlag
 from raftpay.payments.iso20022 import camt
 from raftpay.payments.iso20022.camt import camt_entries, camt_head
 from raftpay.payments.iso20022.values import END_TO_END_ID, time_text
+from raftpay_cli.amounts import decimals, figure
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, record_value
@@ -107,9 +107,10 @@ def _wanted_pages(found: Statement) -> Iterator[list[Line]]:
 def _write_camt(found: Statement) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8")
-    _write(camt_head(found))
+    units = {found.account.currency: decimals(found.account.currency)}
+    _write(camt_head(found, units))
     for lines in _wanted_pages(found):
-        _write(camt_entries(lines, found.period))
+        _write(camt_entries(lines, found.period, units))
     _write(camt.TAIL)
 
 
@@ -117,8 +118,8 @@ def _cells(line: Line) -> tuple[object, ...]:
     transfer, currency = line.transfer, line.transfer.currency
     return (
         *(time_text(transfer.timestamp), transfer.id, transfer.debit_account, transfer.credit_account),
-        *(money.format(transfer.amount, currency), currency, transfer.code, transfer.reference, _kind(transfer.flags)),
-        *(money.format(line.change, currency), money.format(line.balance, currency)),
+        *(figure(transfer.amount, currency), currency, transfer.code, transfer.reference, _kind(transfer.flags)),
+        *(figure(line.change, currency), figure(line.balance, currency)),
         *(transfer.metadata.get(END_TO_END_ID, ""), _pairs(transfer.metadata)),
     )
 
@@ -181,18 +182,18 @@ def _write_text(found: Statement, asked: Period) -> None:
         end = f"its last change, {second(found.closing.timestamp)}"
     _write(f"Statement of {account.id}, {currency}, from {begin} to {end}, UTC\n\n")
     _write(_row("time (UTC)", ("out", "in", "balance"), _words("transfer", "with", "kind", "code", "reference")))
-    _write(_row("", ("", "", money.format(found.opening.balance, currency)), "opening balance"))
+    _write(_row("", ("", "", figure(found.opening.balance, currency)), "opening balance"))
     for lines in _wanted_pages(found):
         _write("".join(_line_text(line, currency) for line in lines))
-    totals = (money.format(found.debits, currency), money.format(found.credits, currency))
-    _write(_row("", (*totals, money.format(found.closing.balance, currency)), "totals, closing balance"))
+    totals = (figure(found.debits, currency), figure(found.credits, currency))
+    _write(_row("", (*totals, figure(found.closing.balance, currency)), "totals, closing balance"))
     _write(f"\n{found.line_count} {'line' if found.line_count == 1 else 'lines'}.{_reserved(found, currency)}\n")
 
 
 def _line_text(line: Line, currency: str) -> str:
     transfer = line.transfer
-    amount = money.format(transfer.amount, currency)
-    numbers = (amount if line.is_debit else "", "" if line.is_debit else amount, money.format(line.balance, currency))
+    amount = figure(transfer.amount, currency)
+    numbers = (amount if line.is_debit else "", "" if line.is_debit else amount, figure(line.balance, currency))
     kind, code = _kind(transfer.flags), str(transfer.code)
     text = "  ".join(filter(None, (transfer.reference, _pairs(transfer.metadata))))
     words = _words(transfer.id, line.counterparty, kind, code, printable(text))
@@ -218,7 +219,7 @@ def _reserved(found: Statement, currency: str) -> str:
     closing = found.closing
     if not closing.debits_pending and not closing.credits_pending:
         return ""
-    out, in_ = (money.format(amount, currency) for amount in (closing.debits_pending, closing.credits_pending))
+    out, in_ = (figure(amount, currency) for amount in (closing.debits_pending, closing.credits_pending))
     return f" Pending at the end: {out} out, {in_} in."
 
 

@@ -16,7 +16,7 @@ from raftpay.client import Client, TransactionOutcome, new_id
 from raftpay.errors import ClientError, ConfigError, Rejected
 from raftpay.ledger import Account, Condition, Transaction, TransactionRecord, Transfer
 from raftpay.ledger.types import TransferFlag
-from raftpay_cli.amounts import MINOR_HELP, parse_for, show
+from raftpay_cli.amounts import MINOR_HELP, decimals, parse_for, show
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, outcome_value, record_value, tell_outcome
@@ -70,6 +70,8 @@ def create(
         with doubted(given_id):
             names = [*{name: None for name, *_ in (*legs, *lows, *highs)}]
             found = dict(zip(names, client.lookup_accounts(names), strict=True))
+            for one in filter(None, found.values()):
+                decimals(one.currency)  # It may ask the cluster.
 
         def read(account_id: str, text: str) -> int:
             if (account := found[account_id]) is None:

@@ -14,7 +14,7 @@ from raftpay.client import Client, new_id
 from raftpay.errors import ClientError, Rejected
 from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.types import Transfer, TransferFlag
-from raftpay_cli.amounts import MINOR_HELP, parse_amount, show, split_currency, typed_currency
+from raftpay_cli.amounts import MINOR_HELP, decimals, parse_amount, show, split_currency, typed_currency
 from raftpay_cli.command import ShortGroup, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, outcome_value, record_value, tell_outcome
@@ -98,8 +98,8 @@ def create(settings: Settings, /, words: tuple[str, ...], given_id: str | None, 
 
     AMOUNT is written with the decimals of its currency: 12.34 for EUR, 1200 for JPY. A whole number is refused if the
     currency has decimals, because 1234 could mean 1234.00 or 12.34; use --minor for minor units. 1,234.50, 1.234,50
-    and €5 are read too, but 1,234 is refused as ambiguous. Your own currencies count in whole units, so choose a small
-    one: SATOSHI, not BTC.
+    and €5 are read too, but 1,234 is refused as ambiguous. A unit of your own has the decimals that
+    `raftpay unit set` has recorded, or else none.
 
     If an answer was lost, repeat the transfer with the same --id: it takes effect once. Without --id, a new one is
     printed on stderr before anything is sent. Scripts should always give an id, or a retry pays twice.
@@ -109,6 +109,7 @@ def create(settings: Settings, /, words: tuple[str, ...], given_id: str | None, 
     with open_client(settings, follows_switch=True) as client:
         with doubted(given_id):
             unit = _unit(client, asked, target)
+            decimals(unit)  # It may ask the cluster.
             # Whoever is limited to accounts of their own has to name the debited one.
             is_of_hold = kind & (TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
             hold = client.lookup_transfers([target])[0] if is_of_hold else None

@@ -15,12 +15,12 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.records import AccountStatus, PendingStatus
-from raftpay.money import exponent_of
+from raftpay.money.units import NO_UNITS, Units, decimals_of
 from raftpay.times import timestamp_of
 
 Item = TypeVar("Item")
 Sum = Annotated[str, Meta(description="Minor units.")]
-Decimals = Annotated[int, Meta(description="Of the currency, by ISO 4217; 0 if that gives it none.")]
+Decimals = Annotated[int, Meta(description="Of the currency, by ISO 4217 or as the ledger records them; else 0.")]
 Timestamp = Annotated[str, Meta(description="RFC 3339 in UTC, with nanoseconds.")]
 By = Annotated[str, Meta(description="The name in the caller's token or certificate, where it was recorded.")]
 
@@ -45,11 +45,13 @@ class BalanceView(Struct, gc=False):
     decimals: Decimals
 
     @classmethod
-    def of(cls, record: AccountRecord | BalanceRecord, currency: str) -> "BalanceView":
-        return BalanceView(*_balances(record, currency))
+    def of(cls, record: AccountRecord | BalanceRecord, currency: str, units: Units = NO_UNITS) -> "BalanceView":
+        return BalanceView(*_balances(record, currency, units))
 
 
-def _balances(record: AccountRecord | BalanceRecord, currency: str) -> tuple[str, str, str, str, str, str, int]:
+def _balances(
+    record: AccountRecord | BalanceRecord, currency: str, units: Units
+) -> tuple[str, str, str, str, str, str, int]:
     return (
         str(record.credits_posted - record.debits_posted),
         str(record.debits_pending),
@@ -57,7 +59,7 @@ def _balances(record: AccountRecord | BalanceRecord, currency: str) -> tuple[str
         str(record.credits_pending),
         str(record.credits_posted),
         currency,
-        exponent_of(currency),
+        decimals_of(currency, units),
     )
 
 
@@ -83,10 +85,10 @@ class AccountView(Struct, gc=False):
     created_at: Timestamp
 
     @classmethod
-    def of(cls, record: AccountRecord) -> Self:
+    def of(cls, record: AccountRecord, units: Units = NO_UNITS) -> Self:
         return cls(
             record.id,
-            *_balances(record, record.currency),
+            *_balances(record, record.currency, units),
             None if record.available is None else str(record.available),
             str(record.overdraft_limit),
             record.status,
@@ -120,14 +122,14 @@ class TransferView(Struct, gc=False):
     time: Timestamp
 
     @classmethod
-    def of(cls, record: TransferRecord) -> Self:
+    def of(cls, record: TransferRecord, units: Units = NO_UNITS) -> Self:
         return cls(
             record.id,
             record.debit_account,
             record.credit_account,
             str(record.amount),
             record.currency,
-            exponent_of(record.currency),
+            decimals_of(record.currency, units),
             names_of(TransferFlag, record.flags),
             record.code,
             record.reference,
@@ -153,12 +155,15 @@ class TransactionView(Struct, gc=False):
     time: Timestamp
 
     @classmethod
-    def of(cls, record: TransactionRecord) -> Self:
+    def of(cls, record: TransactionRecord, units: Units = NO_UNITS) -> Self:
         currencies = {side: leg.currency for leg in record.legs for side in (leg.debit_account, leg.credit_account)}
         return cls(
             record.id,
-            [TransferView.of(leg) for leg in record.legs],
-            {account: BalanceView.of(balances, currencies[account]) for account, balances in record.balances.items()},
+            [TransferView.of(leg, units) for leg in record.legs],
+            {
+                account: BalanceView.of(balances, currencies[account], units)
+                for account, balances in record.balances.items()
+            },
             record.metadata,
             record.reverses,
             record.by,
@@ -187,24 +192,24 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
     is_linked: Annotated[bool, Meta(description="The next event belongs to the same chain or transaction.")] = False
 
     @classmethod
-    def of(cls, change: Change) -> Self:
+    def of(cls, change: Change, units: Units = NO_UNITS) -> Self:
         record = change.transfer or change.account
         currency = record.currency if record else ""
-        balances = {account: BalanceView.of(after, currency) for account, after in change.balances.items()}
+        balances = {account: BalanceView.of(after, currency, units) for account, after in change.balances.items()}
         # Its accounts may have different currencies.
-        transaction = TransactionView.of(change.transaction) if change.transaction else None
+        transaction = TransactionView.of(change.transaction, units) if change.transaction else None
         return cls(
             change.sequence,
             change.cursor,
             change.kind,
             timestamp_of(change.time),
             change.by,
-            TransferView.of(change.transfer) if change.transfer else None,
+            TransferView.of(change.transfer, units) if change.transfer else None,
             transaction,
-            AccountView.of(change.account) if change.account else None,
+            AccountView.of(change.account, units) if change.account else None,
             change.account_id,
             change.currency,
-            exponent_of(change.currency) if change.currency else None,
+            decimals_of(change.currency, units) if change.currency else None,
             None if change.overdraft_limit is None else str(change.overdraft_limit),
             change.metadata,
             change.act,

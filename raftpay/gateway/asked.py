@@ -1,10 +1,11 @@
 """What several routes are asked alike, and how they read back what they have created."""
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Annotated, TypeVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
+from raftpay.app import units
 from raftpay.app.requests import Fields
 from raftpay.client import Outcome
 from raftpay.errors import ClientError
@@ -12,6 +13,7 @@ from raftpay.gateway.fields import Cursor, Id, Limit
 from raftpay.gateway.problems import ProblemError, problem, refusal
 from raftpay.gateway.routes import REPLAYED, Call
 from raftpay.ledger import Result
+from raftpay.money.units import Units
 
 Record = TypeVar("Record")
 
@@ -65,6 +67,16 @@ async def read_back(lookup: Awaitable[list[Record | None]]) -> Record:
     if record is None:
         raise _unread("it was not found")
     return record
+
+
+async def shown(call: Call, view: Callable[[units.Record, Units], units.View], record: units.Record) -> units.View:
+    """The reply about one record, with the decimals of its unit."""
+    try:
+        return (await units.views_of(call.client, view, [record]))[0]
+    except ClientError as error:
+        if call.request.method == "GET":
+            raise
+        raise _unread(error.args[0]) from error
 
 
 def judge(call: Call, outcome: Outcome[Result]) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 
 import msgspec
 
+from raftpay.app.units import views_of
 from raftpay.app.views import ChangeView
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, NotCommitted
@@ -36,8 +37,9 @@ class Events:
     is_end: bool
 
 
-def _encoded(page: ChangePage) -> Events:
-    frames = [b"id: %b\ndata: %b\n\n" % (one.cursor.encode(), _encode(ChangeView.of(one))) for one in page.items]
+async def _encoded(client: AsyncClient, page: ChangePage) -> Events:
+    views = await views_of(client, ChangeView.of, page.items)
+    frames = [b"id: %b\ndata: %b\n\n" % (one.cursor.encode(), _encode(one)) for one in views]
     return Events(frames, page.cursor, page.is_end)
 
 
@@ -65,7 +67,7 @@ class _Feed:
             self._end = (await self._client.changes_page("end")).cursor
             self._wake()
             while self._loop.time() - self._read_at < _LINGER_S:
-                self._keep(await self._client.changes_page(self._end, wait_s=PULSE_S))
+                await self._keep(await self._client.changes_page(self._end, wait_s=PULSE_S))
                 self._wake()
         except ClientError as error:
             self._failure = error
@@ -74,10 +76,10 @@ class _Feed:
         self._step.set()
         self._step = asyncio.Event()
 
-    def _keep(self, page: ChangePage) -> None:
+    async def _keep(self, page: ChangePage) -> None:
         if page.cursor == self._end:
             return
-        events = _encoded(page)
+        events = await _encoded(self._client, page)
         cursors = [self._end, *(one.cursor for one in page.items if one.cursor != page.cursor)]
         self._after.update((cursor, (events, offset)) for offset, cursor in enumerate(cursors))
         self._end = page.cursor
@@ -115,7 +117,7 @@ class _Feed:
         return await asyncio.shield(task)
 
     async def _read_older(self, after: str) -> Events:
-        return _encoded(await self._client.changes_page(after))
+        return await _encoded(self._client, await self._client.changes_page(after))
 
     def _trim(self, after: str) -> None:
         """Only a page before the end is the same when it is read again."""

@@ -6,9 +6,10 @@ from msgspec import UNSET, Meta, UnsetType
 
 from raftpay.app.periods import as_of
 from raftpay.app.requests import account_of
+from raftpay.app.units import units_for, views_of
 from raftpay.app.views import AccountView, BalanceView, PageOf
 from raftpay.errors import OutcomeUnknown
-from raftpay.gateway.asked import Asked, Search, found, judge, read_back
+from raftpay.gateway.asked import Asked, Search, found, judge, read_back, shown
 from raftpay.gateway.fields import (
     AccountFlagName,
     Amount,
@@ -67,13 +68,13 @@ class At(Asked, frozen=True):
 async def put_account(call: Call, body: NewAccount) -> AccountView:
     """Open an account."""
     judge(call, await call.client.create_account(account_of(body.fields(id=call.id))))
-    return AccountView.of(await read_back(call.client.lookup_accounts([call.id])))
+    return await shown(call, AccountView.of, await read_back(call.client.lookup_accounts([call.id])))
 
 
 @route("GET", "/v1/accounts/{id}")
 async def get_account(call: Call) -> AccountView:
     """Get an account with its balances."""
-    return AccountView.of(found(await call.client.lookup_accounts([call.id]), "account", call.id))
+    return await shown(call, AccountView.of, found(await call.client.lookup_accounts([call.id]), "account", call.id))
 
 
 @route("PATCH", "/v1/accounts/{id}")
@@ -100,7 +101,7 @@ async def change_account(call: Call, body: AccountChange) -> AccountView:
         found([None], "account", call.id)
     if not outcome.is_ok:
         raise ProblemError(refusal(outcome.result, spends_id=False))
-    return AccountView.of(await read_back(client.lookup_accounts([call.id])))
+    return await shown(call, AccountView.of, await read_back(client.lookup_accounts([call.id])))
 
 
 @route("GET", "/v1/accounts")
@@ -111,7 +112,8 @@ async def list_accounts(call: Call, query: AccountSearch) -> PageOf[AccountView]
     """
     if query.id:
         query.check_only_ids()
-        return PageOf([AccountView.of(one) for one in await call.client.lookup_accounts(query.id) if one], None)
+        records = [one for one in await call.client.lookup_accounts(query.id) if one]
+        return PageOf(await views_of(call.client, AccountView.of, records), None)
     page = await call.client.list_accounts(
         AccountsQuery(
             query.prefix,
@@ -123,7 +125,7 @@ async def list_accounts(call: Call, query: AccountSearch) -> PageOf[AccountView]
             metadata=query.pair,
         )
     )
-    return PageOf([AccountView.of(record) for record in page.items], page.cursor or None)
+    return PageOf(await views_of(call.client, AccountView.of, page.items), page.cursor or None)
 
 
 @route("GET", "/v1/accounts/{id}/balance")
@@ -137,4 +139,4 @@ async def get_balance(call: Call, query: At) -> BalanceView:
     balances = await call.client.balance_at(call.id, time)
     if balances is None:
         raise problem("not_found", f"the account {call.id!r} was not open yet at that time")
-    return BalanceView.of(balances, account.currency)
+    return BalanceView.of(balances, account.currency, await units_for(call.client, [account.currency]))

@@ -9,6 +9,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
+from raftpay.app.units import views_of
 from raftpay.app.views import ChangeView
 from raftpay.errors import ClientError
 from raftpay.gateway.asked import Asked
@@ -47,7 +48,7 @@ async def list_changes(call: Call, query: ChangesAfter) -> Changes:
     A page never ends inside a transaction, so it may exceed `limit`. After a restore with loss an old cursor gives 410.
     """
     page = await call.client.changes_page(query.after, wait_s=query.wait, limit=query.limit)
-    return Changes([ChangeView.of(change) for change in page.items], page.cursor, page.is_end)
+    return Changes(await views_of(call.client, ChangeView.of, page.items), page.cursor, page.is_end)
 
 
 @route("GET", "/v1/changes/stream", gives=_EVENT_STREAM)

@@ -4,13 +4,14 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from raftpay.app.units import units_for
 from raftpay.app.views import Decimals, Sum, Timestamp
 from raftpay.gateway.asked import Asked
 from raftpay.gateway.routes import Call, route
 from raftpay.health.findings import Diagnosis
 from raftpay.health.observed import Observed
 from raftpay.indicators import SAMPLES_MAX
-from raftpay.money import exponent_of
+from raftpay.money.units import decimals_of
 from raftpay.times import timestamp_of
 
 
@@ -135,11 +136,12 @@ async def get_activity(call: Call, query: Window) -> Activity:
 async def get_trial_balance(call: Call) -> TrialBalanceView:
     """Get the totals over all accounts, by currency."""
     lines = (await call.client.trial_balance()).totals
+    units = await units_for(call.client, [line.currency for line in lines])
     return TrialBalanceView(
         [
             Totals(
                 line.currency,
-                exponent_of(line.currency),
+                decimals_of(line.currency, units),
                 line.accounts,
                 str(line.debits_pending),
                 str(line.debits_posted),

@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 
 from raftpay.app import statement
 from raftpay.app.periods import Period
+from raftpay.app.units import units_for
 from raftpay.app.views import Decimals, Sum, TransferView
 from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.api.transfers import InPeriod, period_of
@@ -17,7 +18,7 @@ from raftpay.gateway.fields import Until, When
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import XML, Call, route
 from raftpay.ledger import AccountQuery
-from raftpay.money import exponent_of
+from raftpay.money.units import decimals_of
 from raftpay.payments.iso20022.camt import camt053
 
 # The time of the last line, the opening and closing balance, the balance so far, and the ledger's own cursor.
@@ -72,13 +73,13 @@ async def get_statement(call: Call, query: InPeriod) -> StatementPage:
     page = await call.client.account_transfers(
         AccountQuery(call.id, period.first, end, limit=query.limit, newest_first=query.newest_first, cursor=cursor)
     )
-    lines = []
+    lines, units = [], await units_for(call.client, [account.currency])
     for line in statement.lines_of(call.id, page, balance, newest_first=query.newest_first):
         balance += -line.change if query.newest_first else line.change
-        view = TransferView.of(line.transfer)
+        view = TransferView.of(line.transfer, units)
         lines.append(StatementLine("debit" if line.is_debit else "credit", line.counterparty, str(line.balance), view))
     following = f"{end}_{opening}_{closing}_{balance}_{page.cursor}" if page.cursor else None
-    decimals = exponent_of(account.currency)
+    decimals = decimals_of(account.currency, units)
     return StatementPage(call.id, account.currency, decimals, str(opening), str(closing), lines, following)
 
 

@@ -7,7 +7,7 @@ from msgspec import UNSET, Meta, UnsetType
 from raftpay.app.requests import transfer_of
 from raftpay.app.views import TransactionView
 from raftpay.gateway.api.transfers import Movement
-from raftpay.gateway.asked import Asked, found, judge, read_back
+from raftpay.gateway.asked import Asked, found, judge, read_back, shown
 from raftpay.gateway.fields import Id, Metadata, SignedAmount
 from raftpay.gateway.problems import ProblemError
 from raftpay.gateway.routes import Call, route
@@ -55,7 +55,7 @@ async def _make(call: Call, transaction: Transaction) -> TransactionView:
             # Unlike a transfer, a transaction spends its id with every refusal.
             error.problem.retry = "new_id"
         raise
-    return TransactionView.of(await read_back(call.client.lookup_transactions([transaction.id])))
+    return await shown(call, TransactionView.of, await read_back(call.client.lookup_transactions([transaction.id])))
 
 
 @route("PUT", "/v1/transactions/{id}", creates=True)
@@ -75,7 +75,9 @@ async def put_transaction(call: Call, body: NewTransaction) -> TransactionView:
 @route("GET", "/v1/transactions/{id}")
 async def get_transaction(call: Call) -> TransactionView:
     """Get a transaction with its legs."""
-    return TransactionView.of(found(await call.client.lookup_transactions([call.id]), "transaction", call.id))
+    return await shown(
+        call, TransactionView.of, found(await call.client.lookup_transactions([call.id]), "transaction", call.id)
+    )
 
 
 @route("POST", "/v1/transactions/{id}/reverse", creates=True)

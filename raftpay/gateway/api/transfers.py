@@ -6,8 +6,9 @@ from msgspec import UNSET, Meta, UnsetType
 
 from raftpay.app.periods import Period
 from raftpay.app.requests import transfer_of
+from raftpay.app.units import views_of
 from raftpay.app.views import PageOf, TransferView
-from raftpay.gateway.asked import Asked, Paged, Search, found, judge, read_back
+from raftpay.gateway.asked import Asked, Paged, Search, found, judge, read_back, shown
 from raftpay.gateway.fields import (
     Amount,
     Code,
@@ -115,7 +116,7 @@ async def _make(call: Call, transfer: Transfer) -> TransferView:
         record = await read_back(client.lookup_transfers([transfer.id]))
         if is_new:
             call.foreseen.learn(client, lineage, record)
-    return TransferView.of(record)
+    return await shown(call, TransferView.of, record)
 
 
 @route("PUT", "/v1/transfers/{id}", creates=True)
@@ -136,7 +137,7 @@ async def get_transfer(call: Call) -> TransferView:
 
     A 404 does not prove that an earlier request has failed. Only sending that request again settles it.
     """
-    return TransferView.of(found(await call.client.lookup_transfers([call.id]), "transfer", call.id))
+    return await shown(call, TransferView.of, found(await call.client.lookup_transfers([call.id]), "transfer", call.id))
 
 
 @route("POST", "/v1/transfers/{id}/reverse", creates=True)
@@ -157,7 +158,7 @@ async def get_hold(call: Call) -> TransferView:
     record = found(await call.client.lookup_transfers([call.id]), "hold", call.id)
     if not record.pending_status:
         raise problem("not_found", f"{call.id!r} is a transfer, not a hold")
-    return TransferView.of(record)
+    return await shown(call, TransferView.of, record)
 
 
 @route("POST", "/v1/holds/{id}/post", creates=True)
@@ -183,7 +184,7 @@ async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferVi
     """
     if query.id:
         query.check_only_ids()
-        return _page_of(Page([record for record in await call.client.lookup_transfers(query.id) if record]))
+        return await _page_of(call, Page([record for record in await call.client.lookup_transfers(query.id) if record]))
     period = period_of(query.since, query.until)
     asked = TransferQuery(
         reference=query.reference or None,
@@ -195,7 +196,7 @@ async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferVi
         cursor=query.cursor,
         metadata=query.pair,
     )
-    return _page_of(await call.client.query_transfers(asked))
+    return await _page_of(call, await call.client.query_transfers(asked))
 
 
 @route("GET", "/v1/accounts/{id}/transfers")
@@ -207,8 +208,8 @@ async def list_account_transfers(call: Call, query: OfAccount) -> PageOf[Transfe
     page = await call.client.account_transfers(asked)
     if not page.items:
         found(await call.client.lookup_accounts([call.id]), "account", call.id)
-    return _page_of(page)
+    return await _page_of(call, page)
 
 
-def _page_of(page: Page[TransferRecord]) -> PageOf[TransferView]:
-    return PageOf([TransferView.of(record) for record in page.items], page.cursor or None)
+async def _page_of(call: Call, page: Page[TransferRecord]) -> PageOf[TransferView]:
+    return PageOf(await views_of(call.client, TransferView.of, page.items), page.cursor or None)

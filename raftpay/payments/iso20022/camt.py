@@ -12,15 +12,18 @@ from typing import Final
 from raftpay import money
 from raftpay.app.periods import Period
 from raftpay.app.statement import AsyncStatement, Line, Reading
+from raftpay.app.units import units_for
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, QueryError
 from raftpay.ledger import REFERENCE_LENGTH_MAX, AccountRecord, TransferFlag, TransferRecord
+from raftpay.money.units import NO_UNITS, Units
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.values import optional, short_id, time_text
 
 TAIL: Final = "</Stmt>\n</BkToCstmrStmt>\n</Document>\n"
 _ALWAYS: Final = Period()
+_DECIMALS_MAX: Final = 5
 _NAME_LENGTH_MAX: Final = 70
 _INFORMATION_LENGTH_MAX: Final = 500
 
@@ -32,15 +35,16 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
     and if the lines do not lead to the closing balance, the document has no end, so that no reader takes it as whole.
     """
     found = await AsyncStatement.open(client, account, period)
-    yield camt_head(found).encode()
+    units = await units_for(client, [account.currency])
+    yield camt_head(found, units).encode()
     async for lines in found.pages():
-        yield camt_entries(lines, period).encode()
+        yield camt_entries(lines, period, units).encode()
     if found.difference() != (0, 0):
         raise QueryError(f"the statement of {account.id} does not add up: ask again, then run `raftpay check --deep`")
     yield TAIL.encode()
 
 
-def camt_head(found: Reading) -> str:
+def camt_head(found: Reading, units: Units = NO_UNITS) -> str:
     """An open period runs from the opening of the account, and until now.
 
     Raises ConfigError if ISO 20022 cannot express the currency or a balance.
@@ -54,25 +58,27 @@ def camt_head(found: Reading) -> str:
     currency, begin, end = account.currency, period.local(opening[0]), period.local(last)
     if not re.fullmatch("[A-Z]{3}", currency):
         raise ConfigError(f"{account.id} is in {currency}, and camt.053 needs a currency of three letters: use CSV")
+    if units.get(currency, 0) > _DECIMALS_MAX:
+        raise ConfigError(f"{currency} has {units[currency]} decimals, and camt.053 at most {_DECIMALS_MAX}: use CSV")
     own_id, created = digest(f"{account.id} {opening} {closing}"), f"<CreDtTm>{time_text(now_ns)}</CreDtTm>"
     return (
         f"{values.opening('camt.053.001.08')}<BkToCstmrStmt>\n<GrpHdr><MsgId>{own_id}</MsgId>{created}</GrpHdr>\n"
         f"<Stmt><Id>{own_id}</Id>{created}\n"
         f"<FrToDt><FrDtTm>{begin}</FrDtTm><ToDtTm>{end}</ToDtTm></FrToDt>\n"
         f"<Acct>{_account(account.id, f'<Ccy>{currency}</Ccy>')}</Acct>\n"
-        f"{_balance('OPBD', begin, opening[1], currency)}{_balance('CLBD', end, closing[1], currency)}"
+        f"{_balance('OPBD', begin, opening[1], currency, units)}{_balance('CLBD', end, closing[1], currency, units)}"
     )
 
 
-def camt_entries(lines: list[Line], period: Period = _ALWAYS) -> str:
+def camt_entries(lines: list[Line], period: Period = _ALWAYS, units: Units = NO_UNITS) -> str:
     return "".join(
-        _entry(line.transfer, period.local(line.transfer.timestamp), is_debit=line.is_debit) for line in lines
+        _entry(line.transfer, period.local(line.transfer.timestamp), units, is_debit=line.is_debit) for line in lines
     )
 
 
-def _entry(transfer: TransferRecord, time: str, *, is_debit: bool) -> str:
+def _entry(transfer: TransferRecord, time: str, units: Units, *, is_debit: bool) -> str:
     """Raises ConfigError if ISO 20022 cannot express the amount."""
-    amount = _amount(transfer.amount, transfer.currency, is_debit=is_debit)
+    amount = _amount(transfer.amount, transfer.currency, units, is_debit=is_debit)
     is_reversal, metadata = transfer.flags & TransferFlag.REVERSAL, transfer.metadata
     # A reversal is shown as its original was made: who paid stays the debtor.
     debtor, creditor = (transfer.debit_account, transfer.credit_account)[:: -1 if is_reversal else 1]
@@ -118,14 +124,14 @@ def _account(account: str, currency: str = "") -> str:
     return f"{values.account_id(account)}{currency}{name}"
 
 
-def _balance(code: str, time: str, balance: int, currency: str) -> str:
-    amount = _amount(abs(balance), currency, is_debit=balance < 0)
+def _balance(code: str, time: str, balance: int, currency: str, units: Units) -> str:
+    amount = _amount(abs(balance), currency, units, is_debit=balance < 0)
     date = f"<Dt><Dt>{time[:10]}</Dt></Dt>"
     return f"<Bal><Tp><CdOrPrtry><Cd>{code}</Cd></CdOrPrtry></Tp>{amount}{date}</Bal>\n"
 
 
-def _amount(minor: int, currency: str, *, is_debit: bool) -> str:
-    amount = money.format(minor, currency)
+def _amount(minor: int, currency: str, units: Units, *, is_debit: bool) -> str:
+    amount = money.format(minor, currency, exponent=units.get(currency))
     if minor >= 10**values.AMOUNT_DIGITS_MAX:
         raise ConfigError(
             f"{amount} {currency} has more than the {values.AMOUNT_DIGITS_MAX} digits of camt.053: use CSV"
