@@ -156,7 +156,7 @@ class AsyncClient:
         self._read = read
         self._addresses: Final = check_addresses(addresses)
         self._router = Router(self._addresses, random.Random())
-        self._known: Final = KnownLedger(lineage)
+        self.known: Final = KnownLedger(lineage)
         self._deadline_s = check_deadline(deadline_s)
         self._silence_s_max = check_deadline(silence_s_max)
         if token and certificate is None:
@@ -360,8 +360,8 @@ class AsyncClient:
             f"@{time_ns}", to begin with the first event of that time or later.
         follow: pass False to stop at the end. limit: events per request.
 
-        Raises CursorLost after a restore, and NotCommitted if no node answers within the deadline: call it again with
-        your last cursor.
+        Raises CursorLost if a restore has lost that event, and NotCommitted if no node answers within the deadline:
+        call it again with your last cursor.
         """
         return async_changes_of(partial(self.changes_page, limit=limit, **how), after, follow=follow)
 
@@ -390,7 +390,7 @@ class AsyncClient:
         return await self._ask(Operations.state_digest, rows.DigestAt(index), **aim)
 
     async def status(self, **aim: Unpack[Aim]) -> NodeStatus:
-        """Return how a node sees itself and the cluster: the node at `address`, or any that replies."""
+        """Return how a node sees itself and the cluster: the node at `address`, or any of the live ledger."""
         return await self._ask(Operations.status, Request(), **aim)
 
     async def indicators(self, *, after_s: float = 0.0, **aim: Unpack[Aim]) -> Samples:
@@ -398,7 +398,7 @@ class AsyncClient:
         return await self._ask(Operations.indicators, rows.SamplesAfter(after_s), **aim)
 
     async def members(self, **aim: Unpack[Aim]) -> MemberList:
-        """Return the members of the cluster as a node sees them: the node at `address`, or any that replies."""
+        """Return the members of the cluster as a node sees them: the node at `address`, or a live one."""
         return await self._ask(Operations.members, Request(), **aim)
 
     async def add_member(self, name: str, *, peer: str, client: str, deadline_s: float | None = None) -> int:
@@ -498,7 +498,7 @@ class AsyncClient:
         self._session = Session(
             self,
             self._router,
-            partial(Connections, secure=self._secure, known=self._known, given=self._addresses),
+            partial(Connections, secure=self._secure, known=self.known, given=self._addresses),
             silence_s_max=self._silence_s_max,
             zone=self._zone,
             creations=(self.account_creation, self.transfer_creation, self.transaction_creation),
@@ -564,6 +564,7 @@ class AsyncClient:
         effort = Effort(
             operation.name, operation.kind, self._router, wants_leader=wants_leader, aimed=check_address(address)
         )
+        effort.is_local = read == "local"
         # Identifies an action, which carries no id: equal actions have equal parameters.
         act = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is Kind.ACT else []
         if self._doubts.has_any(act):

@@ -5,6 +5,7 @@ Used by the client's calls and lanes; routing.py decides what a reply or a failu
 
 import asyncio
 from collections.abc import Callable
+from typing import Final
 
 from raftpay.client.connection import Connection, Connections, Ending, OnEnding, TokenRefusedError
 from raftpay.client.ledgers import COPY
@@ -15,6 +16,9 @@ from raftpay.wire.rpc import Params, RpcError, RpcResponse
 MakeParams = Callable[[], Params]
 # A connection, and the number of a request on it.
 Sent = tuple[Connection, int]
+# What a cluster does whether or not it has the live ledger, and what is meant for one that does not have it yet.
+_OF_ANY_CLUSTER: Final = ("status", "members", "indicators", "add_member", "remove_member", "hand_over")
+_OPENING: Final = ("opening", "open_books", "take_over")
 
 
 def try_send(connection: Connection | None, effort: Effort, params: Params, on_ending: OnEnding) -> Sent | None:
@@ -98,6 +102,10 @@ async def _attempt(connections: Connections, effort: Effort, make_params: MakePa
         is_copy = not effort.is_aimed and connections.known.is_foreign_copy(connection.epoch)
         if is_copy and not await connections.try_adopt_copy(connection):
             return effort.pass_over(COPY)
+        if not (effort.is_aimed or effort.is_local or effort.method in _OPENING):
+            why = await connections.why_not(connection, any_would_answer=effort.method in _OF_ANY_CLUSTER)
+            if why:
+                return effort.pass_over(why)
         sent = connection.ask(effort.method, make_params(), effort.wait_s)
     except TokenRefusedError as error:
         return effort.refused(RpcError("forbidden", str(error), reason="token"))

@@ -105,6 +105,7 @@ class Tail:
         if asked.wait_s and asked.after == self._end[0]:
             await asyncio.sleep(min(asked.wait_s, self._end[1] - self._loop.time()))
         effort = Effort(Operations.changes.name, Kind.QUESTION, self._router, wants_leader=False, aimed=address)
+        effort.is_local = asked.read == "local"
         effort.address = first = address or self._choose() or effort.address
         end_s = self._loop.time() + asked.wait_s
 

@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from typing import Any, Final, cast
 
 from raftpay.client.ledgers import KnownLedger
+from raftpay.client.live import DOUBTFUL
 from raftpay.errors import ConfigError, ProtocolError
-from raftpay.operations import Asked, EpochInfo, Greeting, Operation, Operations, Reply, Request, Token
+from raftpay.operations import Asked, EpochInfo, Greeting, Operation, Operations, Reply, Request, Token, Welcome
 from raftpay.wire.rpc import MESSAGE_ID_MAX, Params, RpcDecoder, RpcRequest, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import dial
 from raftpay.wire.tls import Call
@@ -22,6 +23,10 @@ CONNECT_TIMEOUT_S: Final = 1.0
 # Of a response: the events of the longest chain, each with the most metadata.
 ANSWER_BYTES_MAX: Final = 128 * 1024 * 1024
 UNANSWERED_MAX: Final = 1024
+# So often a client with several addresses asks for new members, and whether another cluster has taken over.
+GREET_EVERY_S: Final = 5.0
+# So long a request waits for other clusters to answer, and so long their answers then stand.
+SEARCH_S: Final = 0.75
 
 # How a sent request ended: its response, or the loss of the connection. Called exactly once.
 Ending = RpcResponse | ConnectionError
@@ -68,7 +73,7 @@ class Connection(asyncio.Protocol):
         self._farewell = ""
         self.is_open = False
         # The node's latest greeting.
-        self.epoch = EpochInfo(is_open=False)
+        self.epoch = Welcome(is_open=False)
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
     def request(self, method: str, params: Params, on_ending: OnEnding, wait_s: float = 0.0) -> int:
@@ -125,7 +130,7 @@ class Connection(asyncio.Protocol):
         """Show a token. Raises like `_begin`."""
         await self._begin(Operations.log_in, Token(token))
 
-    async def greet(self, lineage: int | None) -> EpochInfo:
+    async def greet(self, lineage: int | None) -> Welcome:
         """Say which lineage the client knows, and learn about the node's. Raises like `_begin`."""
         self.epoch = await self._begin(Operations.greet, Greeting(lineage))
         return self.epoch
@@ -229,9 +234,20 @@ class Connections:
         # As long as it has no lineage, there is a greeting before each request.
         self.known: Final = known
         self.is_closed = False
+        # Called after each greeting.
+        self.on_greeting: Callable[[], None] = lambda: None
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        # The greetings that the search for the live ledger awaits, and until when.
+        self._search: list[asyncio.Future[Any]] = []  # Any: only their ends matter
+        self._search_end_s = float("-inf")
 
     def ready(self, address: str) -> Connection | None:
         """The connection to this address if it can be used at once."""
+        connection = self._greeted(address)
+        return None if connection is None or self._is_suspect(connection.epoch) else connection
+
+    def _greeted(self, address: str) -> Connection | None:
         connection = self._open.get(address)
         if connection is None or not connection.is_open or self.known.lineage is None:
             return None
@@ -239,7 +255,7 @@ class Connections:
 
     async def connect(self, address: str) -> Connection:
         """Return an open connection to this address. Raises OSError if none can be opened."""
-        connection = self.ready(address)
+        connection = self._greeted(address)
         if connection is not None:
             return connection
         task = self._begin_dial(address)
@@ -252,6 +268,76 @@ class Connections:
             # Its own exception for each effort, because a traceback belongs to one task.
             raise type(dialled)(*dialled.args)
         return dialled
+
+    async def why_not(self, connection: Connection, *, any_would_answer: bool) -> str:
+        """Why a request should go to another cluster than this node's (live.py); "" if it should not.
+
+        any_would_answer: even a standby or a closed cluster would not refuse the request.
+        """
+        clusters, node = self.known.clusters, connection.epoch
+        if clusters.is_replaced(node) or not (self._is_suspect(node) or (any_would_answer and self._has_others(node))):
+            return clusters.why_not(node)
+        await asyncio.wait([self._greet_again(connection.address)])
+        if not clusters.is_live(connection.epoch):
+            await self._search_live()
+        why = clusters.why_not(connection.epoch, self._greetings())
+        if not why:
+            self._learn_lineage(connection)
+        return why
+
+    def _has_others(self, node: Welcome) -> bool:
+        """Whether some address may lead to another cluster than this node's."""
+        known = {*node.members, *self.known.clusters.former}
+        return len(self._given) > 1 and not node.is_copy and not known.issuperset(self._addresses())
+
+    def _is_suspect(self, node: Welcome) -> bool:
+        return self.known.clusters.is_replaced(node) or (node.standing in DOUBTFUL and self._has_others(node))
+
+    def _addresses(self) -> list[str]:
+        return list(dict.fromkeys([*self._given, *self.known.clusters.members]))
+
+    def _greetings(self) -> list[Welcome]:
+        return [connection.epoch for connection in self._open.values() if connection.is_open]
+
+    async def _search_live(self) -> None:
+        """Greet all nodes, until one has the live ledger."""
+        if self._loop.time() > self._search_end_s + SEARCH_S:
+            self._search = [self._greet_again(address) for address in self._addresses()]
+            self._search_end_s = self._loop.time() + SEARCH_S
+        while not any(map(self.known.clusters.is_live, self._greetings())):
+            awaited, left_s = [one for one in self._search if not one.done()], self._search_end_s - self._loop.time()
+            if not awaited or left_s <= 0:
+                return
+            await asyncio.wait(awaited, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+
+    def _keep_in_touch(self, turn: int) -> None:
+        """Greet the connected nodes, and one that is in no cluster of theirs."""
+        self._timer = self._loop.call_later(GREET_EVERY_S, self._keep_in_touch, turn + 1)
+        connected = [address for address, connection in self._open.items() if connection.is_open]
+        covered = {*connected, *(member for node in self._greetings() for member in node.members)}
+        others = [one for one in self._addresses() if one not in covered and one not in self.known.clusters.former]
+        for address in connected + ([others[turn % len(others)]] if others else []):
+            self._greet_again(address)
+
+    def _greet_again(self, address: str) -> asyncio.Future[Any]:  # Any: only its end matters
+        """It has no time limit of its own, which would close a connection that has payments in flight."""
+        connection = self._open.get(address)
+        if not self.is_closed and (connection is None or not connection.is_open):
+            return self._begin_dial(address)
+        done: asyncio.Future[None] = self._loop.create_future()
+
+        def take(ending: Ending) -> None:
+            done.set_result(None)
+            if connection is not None and isinstance(ending, RpcResponse) and ending.error is None:
+                connection.epoch = decode_value(Operations.greet.reply_decoder, ending.result)
+                self._meet(connection)
+
+        with contextlib.suppress(ConnectionError):
+            if connection is not None:
+                connection.request(Operations.greet.name, Greeting(self.known.lineage), take)
+                return done
+        done.set_result(None)
+        return done
 
     async def try_adopt_copy(self, connection: Connection) -> bool:
         """Accept the copy that this node serves if all given addresses belong to it. Raises OSError."""
@@ -317,19 +403,34 @@ class Connections:
         """Every node has to know the client's lineage: also a standby that it met first, and that may take over."""
         told = self.known.lineage
         epoch = await connection.greet(told)
+        self._meet(connection)
+        if told != self.known.lineage:
+            # Learned meanwhile from another node.
+            await connection.greet(self.known.lineage)
+        elif not self._is_suspect(epoch):
+            self._learn_lineage(connection)
+
+    def _learn_lineage(self, connection: Connection) -> None:
         before = self.known.lineage
-        self.known.meet(epoch)
+        self.known.meet(connection.epoch)
         if before != self.known.lineage:
             for other in self._open.values():
                 if other is not connection:
                     other.tell(Operations.greet, Greeting(self.known.lineage))
-        elif told != before:
-            # Learned meanwhile from another node.
-            await connection.greet(before)
+
+    def _meet(self, connection: Connection) -> None:
+        # Whoever gives one address means that node, or a proxy.
+        if len(self._given) > 1 and connection.epoch.founding_id:
+            self.known.clusters.meet(connection.address, connection.epoch)
+            self.on_greeting()
+            if self._timer is None and not self.is_closed:
+                self._timer = self._loop.call_later(GREET_EVERY_S, self._keep_in_touch, 0)
 
     async def close(self) -> None:
         """Close all connections, and wait until their sockets are closed."""
         self.is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
         opening = list(self._opening.values())
         for task in opening:
             task.cancel()

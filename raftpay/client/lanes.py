@@ -150,7 +150,7 @@ class Lane(ABC, Generic[Share]):
 
     _requests_max = REQUESTS_IN_FLIGHT_MAX
     _size_bytes_max = EVENTS_BYTES_MAX
-    _wants_leader = True
+    _wants_leader, _is_local = True, False
     # For a call that was never sent.
     _advice = SEND_AGAIN
 
@@ -289,6 +289,7 @@ class Lane(ABC, Generic[Share]):
 
     def _share(self, calls: list[Call]) -> SharedRequest:
         effort = Effort(self._method, self._operation.kind, self._router, wants_leader=self._wants_leader)
+        effort.is_local = self._is_local
         shared = SharedRequest(calls, effort, len(calls))
         self._in_flight[shared] = None
         for call in calls:

@@ -3,11 +3,12 @@
 Decides from the nodes' greetings alone; connection.py collects them. Rules:
 1. The client's ledger is the first open one that it meets. Nodes refuse writes if payments may have been lost since.
 2. A copy (`restore --copy`) becomes the client's ledger only if all its addresses belong to that copy.
-3. A standby and a replaced cluster need no rule: they answer `unavailable`, and the client tries the other addresses.
+3. A ledger that may not be the live one (live.py) counts only once no better one has been found.
 """
 
 from typing import Final
 
+from raftpay.client.live import Clusters
 from raftpay.operations import EpochInfo
 
 COPY: Final = (
@@ -26,6 +27,7 @@ class KnownLedger:
     def __init__(self, lineage: int | None = None) -> None:
         """lineage: as the caller knows it, which may be that of a copy."""
         self.lineage = self.copy = lineage
+        self.clusters = Clusters()
 
     def meet(self, epoch: EpochInfo) -> None:
         if self.lineage is None and epoch.is_open and not self.is_foreign_copy(epoch):

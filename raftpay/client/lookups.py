@@ -35,7 +35,7 @@ class LookupLane(Lane[list[Any]]):  # Any: the records of its operation
 
     def __init__(self, operation: Operation[Lookup, Any], connections: Connections, router: Router, read: Read) -> None:
         super().__init__(operation, connections, router, Doubts())
-        self._read, self._wants_leader = read, read == "linearizable"
+        self._read, self._wants_leader, self._is_local = read, read == "linearizable", read == "local"
 
     def _params(self, joined: bytes) -> Sequence[object]:
         return Raw(joined), self._read

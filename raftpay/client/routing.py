@@ -20,11 +20,12 @@ from typing import Final
 from msgspec import Struct
 
 from raftpay.client.arguments import parse_address
+from raftpay.client.live import Clusters
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.operations import OPERATIONS, Kind
 from raftpay.wire.rpc import RpcError, explained
 
-# Addresses that one client remembers: those it was given, and those that nodes named as the leader's.
+# Addresses that one client remembers: those it was given, and those that nodes have named.
 ADDRESSES_MAX: Final = 16
 GO_ON: Final = "Find out which payments are missing, then continue with a new client"
 # Another process may have sent the same ids: a client speaks only of its own attempts.
@@ -90,6 +91,9 @@ class Router:
     def __init__(self, addresses: list[str], dice: random.Random) -> None:
         assert addresses, "checked where the client is made"
         self._addresses = addresses[:ADDRESSES_MAX]
+        self._given: Final = addresses
+        # Asked only after all others.
+        self._reserve: set[str] = set()
         # Spreads the first guesses and local reads of many clients over the nodes.
         self._turn = dice.randrange(len(self._addresses))
         self.dice: Final = dice
@@ -106,7 +110,17 @@ class Router:
 
     def afresh(self) -> "Router":
         """One with the same addresses and no efforts, for another loop or process."""
-        return Router(self._addresses, random.Random())
+        router = Router(self._given, random.Random())
+        router._addresses = list(self._addresses)
+        return router
+
+    def follow(self, clusters: Clusters) -> None:
+        """Use the present members. The caller's own choice comes first, as long as all of it is still there."""
+        gone = clusters.former.intersection(self._given)
+        self._addresses = [one for one in self._addresses if one not in clusters.former]
+        for address in (*clusters.members, *self._given):
+            self._learn(address)
+        self._reserve = gone or set(clusters.members).difference(self._given)
 
     def first_seeker(self, effort: "Effort") -> "Effort":
         """Count the effort among those looking for the leader, and return the first of them."""
@@ -130,9 +144,10 @@ class Router:
             return self.leader
         untried = [address for address in self._addresses if address not in tried]
         near = [] if wants_leader else [address for address in untried if address in self.near]
+        best = near or [address for address in untried if address not in self._reserve] or untried
         for _ in self._addresses:
             self._turn = (self._turn + 1) % len(self._addresses)
-            if self._addresses[self._turn] in (near or untried):
+            if self._addresses[self._turn] in best:
                 return self._addresses[self._turn]
         return None
 
@@ -185,6 +200,8 @@ class Effort:
 
     # How long a node may hold back its response.
     wait_s = 0.0
+    # A local read, which any cluster may answer.
+    is_local = False
     # It ended because a node will never take the request as it is. A part of it may be acceptable.
     is_rejected = False
     # Asked since the last pause.
@@ -249,7 +266,7 @@ class Effort:
         return self._elsewhere()
 
     def pass_over(self, why: str) -> Decision:
-        """The node serves the wrong ledger (ledgers.py). Nothing was sent."""
+        """The node serves the wrong ledger (ledgers.py, live.py). Nothing was sent."""
         self._passed_over = f"{self.address} was skipped: {why}"
         self.router.failed(self.address)
         return self._elsewhere()

@@ -5,6 +5,7 @@ import contextlib
 import os
 import weakref
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final
 
 from raftpay.client.changes import Tail
@@ -43,6 +44,8 @@ class Session:
         self.process: Final = os.getpid()
         patience = Patience(silence_s_max, SUSPICION_S, on_silence=lambda silent: self.inquiry.begin(silent))
         self.connections: Final = connect(patience)
+        self.connections.on_greeting = partial(router.follow, self.connections.known.clusters)
+        self.connections.on_greeting()
         self.inquiry: Final = Inquiry(self.connections, router)
         self.neighbours: Final = Neighbours(zone, self.connections, router)
         self.tail: Final = Tail(self.connections, router, self.neighbours)

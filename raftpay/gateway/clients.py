@@ -13,6 +13,7 @@ from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.client.lanes import GatheringLane
+from raftpay.client.live import Clusters, standing_of
 from raftpay.errors import Rejected
 from raftpay.gateway.door import FailedLogins
 from raftpay.gateway.limits import Limits
@@ -61,6 +62,8 @@ class Clients:
         self._uses: dict[AsyncClient, int] = {}
         self._dropped: set[AsyncClient] = set()
         self._closing: set[asyncio.Task[None]] = set()
+        # A new client must find the nodes, even if all that the gateway began with have been replaced.
+        self._clusters = Clusters()
         self._failed = FailedLogins(limits)
         self._logins = asyncio.Semaphore(_LOGINS_AT_ONCE)
 
@@ -79,8 +82,8 @@ class Clients:
         if client := self.try_get(token, lineage):
             return client
         # The nodes would refuse as well. This spares them a connection for each number that a caller makes up.
-        epoch = (await reader.status()).epoch
-        if epoch.is_open and epoch.lineage != lineage:
+        status = await reader.status()
+        if standing_of(status) == "live" and status.epoch.lineage != lineage:
             raise restored(lineage)
         return self.try_get(token, lineage) or self._keep(token, lineage, self._new(token, lineage))
 
@@ -145,6 +148,7 @@ class Clients:
             lineage=lineage,
         )
         client.transfer_creation.lane = GatheringLane
+        client.known.clusters = self._clusters
         return client
 
     def _keep(self, token: str, lineage: int | None, client: AsyncClient) -> AsyncClient:

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from raftpay.client.live import standing_of
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.operations import NodeStatus
 from raftpay.ops.members import reachable_addresses
@@ -39,7 +40,7 @@ def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
         main = main or status
         if status.founding_id == main.founding_id or _may_take_over(status, main):
             clusters.setdefault(status.founding_id, []).append(address)
-        elif _leads(status) and not status.epoch.is_ended:
+        elif _leads(status) and not _is_replaced(status, main):
             raise ConfigError(
                 f"there are two ledgers: one at {clusters[main.founding_id][0]}, another at {address}. "
                 "Nothing was sent: give only the addresses of the cluster that you mean, and of its standby"
@@ -55,8 +56,16 @@ def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
         return None
 
 
-def _rank(status: NodeStatus) -> tuple[bool, bool, bool, int, int]:
-    return _is_active(status), not status.epoch.is_ended, _leads(status), status.epoch.number, status.applied_index
+def _rank(status: NodeStatus) -> tuple[int, ...]:
+    is_open = _leads(status) and status.epoch.is_open
+    return (
+        _is_active(status),
+        is_open,
+        not status.epoch.is_ended,
+        _leads(status),
+        status.epoch.number,
+        status.applied_index,
+    )
 
 
 def _leads(status: NodeStatus) -> bool:
@@ -64,7 +73,13 @@ def _leads(status: NodeStatus) -> bool:
 
 
 def _is_active(status: NodeStatus) -> bool:
-    return _leads(status) and status.epoch.is_open and not status.epoch.is_ended
+    return _leads(status) and standing_of(status) == "live"
+
+
+def _is_replaced(other: NodeStatus, main: NodeStatus) -> bool:
+    """Whether it takes no payments, and never will: it may not have seen its successor yet."""
+    is_behind = main.epoch.is_open and main.epoch.number > other.epoch.number and main.cluster_id == other.cluster_id
+    return standing_of(other) == "closed" or (is_behind and standing_of(other) != "live")
 
 
 def _may_take_over(other: NodeStatus, main: NodeStatus) -> bool:

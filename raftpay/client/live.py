@@ -1,0 +1,75 @@
+"""Which of the clusters at a client's addresses has the live ledger, and where their members are now.
+
+The gateway, the relay, the doctor and the commands all choose through this. It decides from what nodes say of
+themselves (service/authority.py); connection.py asks them. Rules:
+1. A cluster is replaced for good once a ledger that comes from it has been opened. It may never learn that itself.
+2. Of the others, the one with the best standing answers. A test copy replaces and outranks nobody.
+3. A list of members counts only if it has the address at which it was heard. Behind a tunnel, the same addresses may
+   lead to another ledger.
+"""
+
+from collections.abc import Iterable
+from typing import Final, get_args
+
+from raftpay.operations import EpochInfo, NodeStatus, Standing, Welcome
+
+_STANDINGS: Final = get_args(Standing)
+# Such a node may answer queries, or name its lineage, although the live ledger is elsewhere.
+DOUBTFUL: Final = ("unconfirmed", "unopened", "fenced")
+
+
+def standing_of(node: NodeStatus | Welcome) -> str:
+    """See `NodeStatus.standing`. Also for a node of an older release, which does not say."""
+    epoch: EpochInfo = node.epoch if isinstance(node, NodeStatus) else node
+    if node.standing in _STANDINGS:
+        return node.standing
+    if epoch.is_ended:
+        return "closed"
+    if isinstance(node, Welcome):
+        return "live" if epoch.is_open else "standby"
+    if node.following is not None:
+        return "standby"
+    return "leaderless" if node.leader is None else "live" if epoch.is_open else "unopened"
+
+
+class Clusters:
+    """What the greetings so far have shown. Clients with the same addresses may share one.
+
+    members: the client addresses of all clusters. former: those that no member has any more.
+    """
+
+    def __init__(self) -> None:
+        self.members: list[str] = []
+        self.former: set[str] = set()
+        # By bootstrap id: the greeting with the newest list of members.
+        self._newest: dict[int, Welcome] = {}
+        self._replaced: set[int] = set()
+
+    def meet(self, address: str, node: Welcome) -> None:
+        if node.is_copy:
+            return
+        if node.is_open or node.is_ended:
+            self._replaced.update(filter(None, node.ancestors))
+        known = self._newest.get(node.founding_id)
+        is_newer = known is None or node.members_index > known.members_index
+        if is_newer and address in (*node.members, *self.members):
+            self._newest[node.founding_id] = node
+            members = list(dict.fromkeys(member for one in self._newest.values() for member in one.members))
+            self.members, self.former = members, {*self.former, *self.members} - set(members)
+
+    def is_replaced(self, node: Welcome) -> bool:
+        return node.founding_id in self._replaced
+
+    def is_live(self, node: Welcome) -> bool:
+        return standing_of(node) == "live" and not node.is_copy and not self.is_replaced(node)
+
+    def why_not(self, node: Welcome, others: Iterable[Welcome] = ()) -> str:
+        """Why this node should not be asked; "" if it may be. others: the nodes that answer at present."""
+        if self.is_replaced(node):
+            return "another cluster has taken over its ledger"
+        better = _STANDINGS[: _STANDINGS.index(standing_of(node))]
+        for other in others:
+            is_rival = not other.is_copy and not self.is_replaced(other)
+            if is_rival and standing_of(other) in better and not 0 != node.founding_id == other.founding_id:
+                return f"its ledger is {standing_of(node)}, and that of another cluster {standing_of(other)}"
+        return ""
