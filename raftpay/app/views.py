@@ -190,6 +190,7 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
     act: Annotated[str, Meta(description="What an admin did.")] = ""
     balances: Annotated[dict[str, BalanceView], Meta(description="By account, right after the event.")] = {}
     is_linked: Annotated[bool, Meta(description="The next event belongs to the same chain or transaction.")] = False
+    is_internal: Annotated[bool, Meta(description="raftpay made it for itself. It moves no real money.")] = False
 
     @classmethod
     def of(cls, change: Change, units: Units = NO_UNITS) -> Self:
@@ -215,4 +216,5 @@ class ChangeView(Struct, omit_defaults=True, gc=False):
             change.act,
             transaction.balances if transaction else balances,
             change.is_linked,
+            change.is_internal,
         )

@@ -352,21 +352,34 @@ class AsyncClient:
         return async_items_of(self.list_accounts, query, how)
 
     def changes(
-        self, after: str = "start", *, follow: bool = True, limit: int = PAGE_EVENTS, **how: Unpack[How]
+        self,
+        after: str = "start",
+        *,
+        follow: bool = True,
+        limit: int = PAGE_EVENTS,
+        internal: bool = True,
+        **how: Unpack[How],
     ) -> AsyncIterator[Change]:
         """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails.
 
         after: the `cursor` of the last event that you have handled; "start"; "end" (as of the first iteration); or
             f"@{time_ns}", to begin with the first event of that time or later.
         follow: pass False to stop at the end. limit: events per request.
+        internal: pass False to leave out raftpay's own events (`Change.is_internal`).
 
         Raises CursorLost if a restore has lost that event, and NotCommitted if no node answers within the deadline:
         call it again with your last cursor.
         """
-        return async_changes_of(partial(self.changes_page, limit=limit, **how), after, follow=follow)
+        return async_changes_of(partial(self.changes_page, limit=limit, internal=internal, **how), after, follow=follow)
 
     async def changes_page(
-        self, after: str = "start", *, wait_s: float = 0.0, limit: int = PAGE_EVENTS, **how: Unpack[How]
+        self,
+        after: str = "start",
+        *,
+        wait_s: float = 0.0,
+        limit: int = PAGE_EVENTS,
+        internal: bool = True,
+        **how: Unpack[How],
     ) -> ChangePage:
         """Return the next events after a cursor. Arguments and errors are those of `changes`.
 
@@ -376,7 +389,8 @@ class AsyncClient:
         read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
         asked, address = rows.ChangesAfter(after, limit, read=read), check_address(how.get("address"))
-        return await self._open_session().tail.page(asked, wait_s=wait_s, deadline_s=deadline_s, address=address)
+        tail = self._open_session().tail
+        return await tail.page(asked, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal)
 
     async def trial_balance(self, **how: Unpack[How]) -> TrialBalance:
         """Return the totals over all accounts, a line per currency. Debits and credits must be equal."""

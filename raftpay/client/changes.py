@@ -5,7 +5,7 @@ the same cursor share one request, so a thousand of them cost the node as much a
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from copy import copy
 from typing import Final
 
@@ -35,6 +35,17 @@ def check_wait(wait_s: float) -> float:
     if type(wait_s) not in (int, float) or not 0 <= wait_s <= DEADLINE_S_MAX:  # also NaN
         raise invalid("wait_s", f"found {wait_s!r}, expected seconds, 0 to {DEADLINE_S_MAX:g}")
     return wait_s
+
+
+def without_internal(changes: Iterable[Change]) -> list[Change]:
+    """The others. The last one that is left of a chain ends it."""
+    kept: list[Change] = []
+    for change in changes:
+        if not change.is_internal:
+            kept.append(change)
+        elif not change.is_linked and kept and kept[-1].is_linked:
+            kept[-1] = replace(kept[-1], is_linked=False)
+    return kept
 
 
 def changes_of(fetch: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[Change]:
@@ -75,7 +86,9 @@ class Tail:
         """After the connections, whose end the requests notice."""
         await asyncio.gather(*self._waiting.values(), return_exceptions=True)
 
-    async def page(self, asked: ChangesAfter, *, wait_s: float, deadline_s: float, address: str | None) -> ChangePage:
+    async def page(
+        self, asked: ChangesAfter, *, wait_s: float, deadline_s: float, address: str | None, internal: bool
+    ) -> ChangePage:
         """The next events; none only at the end of the wait. Raises ClientError."""
         encode_params(Operations.changes, asked)
         end_s = self._loop.time() + check_wait(wait_s)
@@ -88,8 +101,9 @@ class Tail:
                 page = await self._ask(asked, deadline_s, address)
             if isinstance(page, ClientError):
                 raise copy(page)
-            if page.items or self._loop.time() >= end_s:
-                return replace(page, items=list(page.items))
+            items = list(page.items) if internal else without_internal(page.items)
+            if items or self._loop.time() >= end_s:
+                return replace(page, items=items)
             asked = replace(asked, after=page.cursor)
 
     async def _wait(self, asked: ChangesAfter, deadline_s: float, address: str | None) -> ChangePage | ClientError:

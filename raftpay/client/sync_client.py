@@ -188,10 +188,16 @@ class Client:
         return items_of(self.list_accounts, query, how)
 
     def changes(
-        self, after: str = "start", *, follow: bool = True, limit: int = PAGE_EVENTS, **how: Unpack[How]
+        self,
+        after: str = "start",
+        *,
+        follow: bool = True,
+        limit: int = PAGE_EVENTS,
+        internal: bool = True,
+        **how: Unpack[How],
     ) -> Iterator[Change]:
         """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails."""
-        return changes_of(partial(self.changes_page, limit=limit, **how), after, follow=follow)
+        return changes_of(partial(self.changes_page, limit=limit, internal=internal, **how), after, follow=follow)
 
     changes_page = _blocking(AsyncClient.changes_page)
     set_unit = _blocking(AsyncClient.set_unit)

@@ -9,43 +9,36 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Sequence
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
-import msgspec
-
-from raftpay.app.units import views_of
-from raftpay.app.views import ChangeView
+from raftpay.app.events import Encoder
 from raftpay.client import AsyncClient
-from raftpay.errors import ClientError, NotCommitted
-from raftpay.ledger import ChangePage
+from raftpay.errors import ClientError, CursorLost, NotCommitted
+from raftpay.ledger import Change, ChangePage, Loss
 
 KEPT_BYTES_MAX: Final = 8 * 1024 * 1024
 OLDER_PAGES_MAX: Final = 16
 # A reader hears something at least this often, and a revoked token is noticed as soon.
 PULSE_S: Final = 2.0
 _LINGER_S: Final = 10.0
-_encode: Final = msgspec.json.Encoder().encode
 
 
 @dataclass(frozen=True, slots=True)
 class Events:
-    """Consecutive events as server-sent events. cursor: after the last. is_end: there were no more."""
+    """A ChangePage, with the JSON of each event in `bodies`."""
 
-    frames: Sequence[bytes]
+    changes: Sequence[Change]
+    bodies: Sequence[bytes]
     cursor: str
     is_end: bool
-
-
-async def _encoded(client: AsyncClient, page: ChangePage) -> Events:
-    views = await views_of(client, ChangeView.of, page.items)
-    frames = [b"id: %b\ndata: %b\n\n" % (one.cursor.encode(), _encode(one)) for one in views]
-    return Events(frames, page.cursor, page.is_end)
+    losses: Sequence[Loss] = ()
+    is_copy: bool = False
 
 
 class _Feed:
-    def __init__(self, client: AsyncClient) -> None:
-        self._client = client
+    def __init__(self, client: AsyncClient, encoder: Encoder) -> None:
+        self._client, self._encoder = client, encoder
         self._loop = asyncio.get_running_loop()
         # What follows each cursor that the tail has passed: a page, from which event on.
         self._after: dict[str, tuple[Events, int]] = {}
@@ -55,7 +48,8 @@ class _Feed:
         # Pages behind the tail by their cursor, and those of them that have arrived.
         self._older: dict[str, asyncio.Task[Events]] = {}
         self._older_kept: deque[str] = deque()
-        self._end = ""
+        # What a reader gets where the tail is.
+        self._end = Events((), (), "", is_end=True)
         self._step = asyncio.Event()
         self._failure: ClientError | None = None
         self._read_at = self._loop.time()
@@ -64,27 +58,37 @@ class _Feed:
 
     async def _follow(self) -> None:
         try:
-            self._end = (await self._client.changes_page("end")).cursor
+            self._reach(await self._client.changes_page("end"))
             self._wake()
             while self._loop.time() - self._read_at < _LINGER_S:
-                await self._keep(await self._client.changes_page(self._end, wait_s=PULSE_S))
+                page = await self._client.changes_page(self._end.cursor, wait_s=PULSE_S)
+                await self._keep(page)
+                self._reach(page)
                 self._wake()
+        except CursorLost:
+            return  # Each reader hears of it by its own cursor, which may have survived.
         except ClientError as error:
             self._failure = error
+
+    def _reach(self, page: ChangePage) -> None:
+        self._end = Events((), (), page.cursor, is_end=True, losses=page.losses, is_copy=page.is_copy)
+
+    async def _encoded(self, page: ChangePage) -> Events:
+        bodies = await self._encoder.encode(self._client, page.items)
+        return Events(page.items, bodies, page.cursor, page.is_end, page.losses, page.is_copy)
 
     def _wake(self) -> None:
         self._step.set()
         self._step = asyncio.Event()
 
     async def _keep(self, page: ChangePage) -> None:
-        if page.cursor == self._end:
+        if page.cursor == self._end.cursor:
             return
-        events = await _encoded(self._client, page)
-        cursors = [self._end, *(one.cursor for one in page.items if one.cursor != page.cursor)]
+        events = await self._encoded(page)
+        cursors = [self._end.cursor, *(one.cursor for one in page.items if one.cursor != page.cursor)]
         self._after.update((cursor, (events, offset)) for offset, cursor in enumerate(cursors))
-        self._end = page.cursor
         # Pages in which a token sees nothing take memory too.
-        size = sum(map(len, events.frames)) + 1024
+        size = sum(map(len, events.bodies)) + 1024
         self._pages.append((cursors, size))
         self._kept_bytes += size
         while self._kept_bytes > KEPT_BYTES_MAX and len(self._pages) > 1:
@@ -101,15 +105,15 @@ class _Feed:
     async def read(self, after: str) -> Events:
         """What follows the cursor now; nothing at the end. Raises ClientError."""
         self._read_at = self._loop.time()
-        if not self._end:
+        if not self._end.cursor:
             await self.wait_step(after)
         if self.tail.done():
             raise copy(self._failure or NotCommitted("the gateway has stopped following the ledger"))
-        if after == self._end:
-            return Events((), after, is_end=True)
+        if after == self._end.cursor:
+            return self._end
         if after in self._after:
             events, offset = self._after[after]
-            return Events(events.frames[offset:], events.cursor, is_end=False)
+            return replace(events, changes=events.changes[offset:], bodies=events.bodies[offset:], is_end=False)
         task = self._older.get(after)
         if task is None:
             task = self._older[after] = self._loop.create_task(self._read_older(after))
@@ -117,7 +121,7 @@ class _Feed:
         return await asyncio.shield(task)
 
     async def _read_older(self, after: str) -> Events:
-        return await _encoded(self._client, await self._client.changes_page(after))
+        return await self._encoded(await self._client.changes_page(after))
 
     def _trim(self, after: str) -> None:
         """Only a page before the end is the same when it is read again."""
@@ -136,6 +140,7 @@ class Feeds:
     def __init__(self) -> None:
         self._feeds: dict[AsyncClient, _Feed] = {}
         self._is_ended = False
+        self.encoder: Final = Encoder()
 
     async def follow(self, client: AsyncClient, after: str) -> AsyncGenerator[Events]:
         """The events after a cursor or "start"; at the end none, every few seconds. Raises ClientError."""
@@ -150,7 +155,7 @@ class Feeds:
     def _feed(self, client: AsyncClient) -> _Feed:
         feed = self._feeds.get(client)
         if feed is None or feed.tail.done():
-            feed = self._feeds[client] = _Feed(client)
+            feed = self._feeds[client] = _Feed(client, self.encoder)
             feed.tail.add_done_callback(lambda _: self._feeds.get(client) is feed and self._feeds.pop(client))
         return feed
 

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftpay.client import AsyncClient
+from raftpay.client.live import standing_of
 from raftpay.errors import ClientError, Rejected
 from raftpay.health.findings import Diagnosis, Finding
 from raftpay.health.judge import judge
@@ -32,7 +33,12 @@ class Doctor:
         """Ask every member, and judge. Raises ClientError only if no node has ever told who the members are."""
         if not self.nodes:
             self._follow(await self._client.members(deadline_s=self._timeout_s))
-        self.nodes = list(await asyncio.gather(*map(self._observe, self.nodes)))
+        moved, seen = await asyncio.gather(self._try_successor(), asyncio.gather(*map(self._observe, self.nodes)))
+        if moved is not None:
+            self.nodes, self._findings = [], []
+            self._follow(moved)
+            seen = await asyncio.gather(*map(self._observe, self.nodes))
+        self.nodes = list(seen)
         answering = [(node.status.members_index, node.address) for node in self.nodes if node.status is not None]
         if answering and max(answering)[0] != self._members_index:
             with suppress(ClientError):
@@ -41,6 +47,16 @@ class Doctor:
         diagnosis = judge(self.nodes, time.time(), lasting=self._findings)
         self._findings = diagnosis.findings
         return diagnosis
+
+    async def _try_successor(self) -> MemberList | None:
+        """The members of the cluster that has the live ledger, if that is another one than so far."""
+        with suppress(ClientError):
+            status = await self._client.status(deadline_s=self._timeout_s)
+            if standing_of(status) == "live" and all(node.address != status.leader_address for node in self.nodes):
+                listed = await self._client.members(deadline_s=self._timeout_s)
+                if {node.address for node in self.nodes}.isdisjoint(member.client for member in listed.members):
+                    return listed
+        return None
 
     def _follow(self, members: MemberList) -> None:
         known = {node.name: node for node in self.nodes}

@@ -8,6 +8,7 @@ from typing import Final, Generic, Literal, TypeVar
 
 from msgspec import Struct
 
+from raftpay.ledger.internal import are_internal
 from raftpay.ledger.types import TIME_MAX, AccountFlag, Condition
 
 QUERY_LIMIT_MAX: Final = 8190
@@ -82,7 +83,7 @@ class AccountRecord(Struct, frozen=True):
         return None
 
 
-class TransferRecord(Struct, frozen=True):
+class TransferRecord(Struct, frozen=True, gc=False):
     """A transfer in the ledger. A post, void or reversal has the accounts and the currency of its target.
 
     amount: what it moved; for a balancing transfer, what the limit allowed; for a void, what it released.
@@ -111,7 +112,7 @@ class TransferRecord(Struct, frozen=True):
         return hash(self.id)
 
 
-class BalanceRecord(Struct, frozen=True):
+class BalanceRecord(Struct, frozen=True, gc=False):
     """The balances of an account right after a change.
 
     timestamp: of that change: a transfer, the sweep that released an expiry, or the opening.
@@ -220,6 +221,16 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
     metadata: dict[str, str] | None = None
     transaction: TransactionRecord | None = None
     act: str = ""
+
+    @property
+    def is_internal(self) -> bool:
+        """Whether raftpay made it for itself: an admin's act, the register of `raftpay pay`, or `raftpay bench`."""
+        if (one := self.transfer) is not None:
+            return are_internal(one.currency, one.debit_account, one.credit_account)
+        if self.transaction is not None:
+            legs = self.transaction.legs
+            return all(are_internal(leg.currency, leg.debit_account, leg.credit_account) for leg in legs)
+        return bool(self.act) or are_internal(self.currency, self.account_id)
 
 
 class Loss(Struct, frozen=True):

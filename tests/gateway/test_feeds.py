@@ -13,7 +13,7 @@ from tests.node.cluster import run_scenario
 async def read(shared, client, after, count, *, is_slow=False):
     sequences = []
     async for events in shared.follow(client, after):
-        sequences += [json.loads(frame.partition(b"data: ")[2])["sequence"] for frame in events.frames]
+        sequences += [json.loads(body)["sequence"] for body in events.bodies]
         if len(sequences) >= count:
             return sequences
         await asyncio.sleep(0.05 if is_slow else 0)

@@ -3,14 +3,14 @@
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Annotated, Final
+from typing import Annotated, Final, cast
 
 import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from raftpay.app.units import views_of
 from raftpay.app.views import ChangeView
+from raftpay.client.changes import without_internal
 from raftpay.errors import ClientError
 from raftpay.gateway.asked import Asked
 from raftpay.gateway.feeds import Events
@@ -23,16 +23,19 @@ _EVENT_STREAM: Final = "text/event-stream"
 _SILENCE_S_MAX: Final = 10.0
 
 After = Annotated[str, Meta(max_length=200, description="A cursor, `start` or `end`.", examples=["start"])]
+Internal = Annotated[bool, Meta(description="False leaves out the events that have `is_internal`.")]
 
 
 class ChangesAfter(Asked, frozen=True):
     after: After = "start"
     wait: Annotated[int, Meta(ge=0, le=60, description="If there is no event yet, wait so many seconds for one.")] = 0
     limit: Limit = 100
+    internal: Internal = True
 
 
 class StreamAfter(Asked, frozen=True):
     after: After = "start"
+    internal: Internal = True
 
 
 class Changes(Struct):
@@ -45,10 +48,12 @@ class Changes(Struct):
 async def list_changes(call: Call, query: ChangesAfter) -> Changes:
     """Read the ledger's events in order.
 
-    A page never ends inside a transaction, so it may exceed `limit`. After a restore with loss an old cursor gives 410.
+    A page never ends inside a transaction, so it may exceed `limit`. The cursor of an event that a restore has lost
+    gives 410, with `rewind_to` and `sequence`.
     """
-    page = await call.client.changes_page(query.after, wait_s=query.wait, limit=query.limit)
-    return Changes(await views_of(call.client, ChangeView.of, page.items), page.cursor, page.is_end)
+    page = await call.client.changes_page(query.after, wait_s=query.wait, limit=query.limit, internal=query.internal)
+    bodies = await call.feeds.encoder.encode(call.client, page.items)
+    return Changes(cast(list[ChangeView], [*map(msgspec.Raw, bodies)]), page.cursor, page.is_end)
 
 
 @route("GET", "/v1/changes/stream", gives=_EVENT_STREAM)
@@ -56,7 +61,7 @@ async def stream_changes(call: Call, query: StreamAfter) -> web.StreamResponse:
     """Follow the ledger's events as server-sent events.
 
     Each `data` is a ChangeView, and each `id` its cursor. `Last-Event-ID` takes precedence over `after`. An error
-    ends the stream with an event `problem`: connect again with your last id.
+    ends the stream with an event `problem`: connect again with your last id, or with its `rewind_to` if it has one.
     """
     after = call.request.headers.get("Last-Event-ID") or query.after
     if after == "end":
@@ -64,22 +69,31 @@ async def stream_changes(call: Call, query: StreamAfter) -> web.StreamResponse:
         after = (await call.client.changes_page(after)).cursor
     async with contextlib.aclosing(call.feeds.follow(call.client, after)) as pages:
         # A wrong cursor gets a status.
-        first = await anext(pages, Events((), after, is_end=True))
+        first = await anext(pages, Events((), (), after, is_end=True))
         with contextlib.suppress(ConnectionError):
             await call.begin(_EVENT_STREAM)
-            await _send(call, first, pages)
+            await _send(call, first, pages, internal=query.internal)
     return call.stream
 
 
-async def _send(call: Call, first: Events, pages: AsyncIterator[Events]) -> None:
+async def _frames(call: Call, events: Events, *, internal: bool) -> bytes:
+    changes, bodies = events.changes, events.bodies
+    if not internal and len(changes := without_internal(changes)) < len(bodies):
+        bodies = await call.feeds.encoder.encode(call.client, changes)
+    pairs = zip(changes, bodies, strict=True)
+    return b"".join([b"id: %b\ndata: %b\n\n" % (change.cursor.encode(), body) for change, body in pairs])
+
+
+async def _send(call: Call, first: Events, pages: AsyncIterator[Events], *, internal: bool) -> None:
     clock = asyncio.get_running_loop().time
-    # An id alone tells a reader where to resume, even if no event comes.
-    await call.write(b"%bid: %b\n\n" % (b"".join(first.frames), first.cursor.encode()))
-    sent_at = clock()
     try:
+        # An id alone tells a reader where to resume, even if no event comes.
+        await call.write(b"%bid: %b\n\n" % (await _frames(call, first, internal=internal), first.cursor.encode()))
+        sent_at = clock()
         async for events in pages:
-            if events.frames or clock() - sent_at > _SILENCE_S_MAX:
-                await call.write(b"".join(events.frames) or b"id: %b\n\n" % events.cursor.encode())
+            frames = await _frames(call, events, internal=internal)
+            if frames or clock() - sent_at > _SILENCE_S_MAX:
+                await call.write(frames or b"id: %b\n\n" % events.cursor.encode())
                 sent_at = clock()
     except ClientError as error:
         await call.write(b"event: problem\ndata: %b\n\n" % msgspec.json.encode(problem_of(error).problem))
