@@ -241,6 +241,12 @@ def encode_params(operation: Operation[Asked, Any], request: Asked) -> Raw:  # A
     except (ValueError, TypeError, OverflowError, RecursionError):
         check_fields(request)
         raise
+    # A node hangs up on a longer message, which would leave the outcome in doubt.
+    if len(encoded) > EVENTS_BYTES_MAX:
+        raise Rejected(
+            f"{operation.name}: the request has {len(encoded)} bytes, at most {EVENTS_BYTES_MAX} fit into a message",
+            code="limit",
+        )
     return Raw(encoded)
 
 

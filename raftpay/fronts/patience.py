@@ -1,22 +1,28 @@
 """How long the node waits for clients in the middle of something, and how much memory they may hold meanwhile.
 
 An incomplete message and unread replies cost memory for as long as the client likes. So both have a time limit, and
-each has one budget for all clients together. When the budget for messages is exhausted, the one that has stalled
-longest is dropped; when that for replies is, clients that do not read theirs get no more. The front asks this module,
-which knows no sockets.
+each has one budget for all clients together. The caller that holds most pays when a budget is exhausted: it loses the
+connection that has stalled longest. The front asks this module, which knows no sockets.
 """
 
+from collections import Counter
 from typing import Final, Protocol
 
 from raftpay.config import LimitsConfig
+from raftpay.service.callers import Caller
 from raftpay.service.calls import OVERLOADED, PROTOCOL
 
 # How often to check for clients that have kept the node waiting too long.
 LOOK_EVERY_S: Final = 1.0
+# So many connections of a caller may leave their replies unread until the time limit, whatever the budget.
+_SLOW_READERS: Final = 4
 
 
 class Client(Protocol):
     """A connection that the node may be waiting for."""
+
+    @property
+    def caller(self) -> Caller: ...
 
     @property
     def is_held_back(self) -> bool:
@@ -57,7 +63,7 @@ class Patience:
             self._parts[client] = now_s if is_new else since_s, part_bytes
             while self._parts_bytes > (limit := self._limits.waiting_bytes_max):
                 self._end_wait(
-                    next(iter(self._parts)),
+                    _of_greediest({one: size for one, (_, size) in self._parts.items()})[0],
                     OVERLOADED,
                     f"incomplete messages take more than {limit} bytes here (waiting_bytes_max), and this one has "
                     "stalled longest; send it again",
@@ -65,6 +71,17 @@ class Patience:
 
     def stopped_taking(self, client: Client, now_s: float) -> None:
         self._untaken[client] = now_s, client.unsent_bytes
+
+    def limit_replies(self) -> None:
+        """Call it when unread replies have grown. No caller's may take more than half of the budget."""
+        sizes = {client: client.unsent_bytes for client in self._untaken}
+        while sum(sizes.values()) > self._limits.waiting_bytes_max // 2:
+            oldest, *others = _of_greediest(sizes)
+            if len(others) < _SLOW_READERS:
+                break
+            del sizes[oldest]
+            self.forget(oldest)
+            oldest.abort()
 
     def takes_again(self, client: Client) -> None:
         self._untaken.pop(client, None)
@@ -97,3 +114,12 @@ class Patience:
     def _end_wait(self, client: Client, code: str, message: str) -> None:
         self.forget(client)
         client.hang_up(code, message)
+
+
+def _of_greediest(sizes: dict[Client, int]) -> list[Client]:
+    """The connections of the caller that holds most, in their order."""
+    held = Counter[str]()
+    for client, size in sizes.items():
+        held[client.caller.name] += size
+    ((name, _),) = held.most_common(1)
+    return [client for client in sizes if client.caller.name == name]

@@ -15,6 +15,7 @@ from raftpay.config import LimitsConfig
 from raftpay.errors import ProtocolError
 from raftpay.fronts.patience import LOOK_EVERY_S, Patience
 from raftpay.fronts.rpc_calls import Begin, RpcCall, begin_request
+from raftpay.fronts.turns import Turns
 from raftpay.ledger import Access
 from raftpay.log import log_line
 from raftpay.service.callers import LOCAL, NODE, STRANGER, TAKEN_BACK, Caller, current, known_client
@@ -28,6 +29,10 @@ from raftpay.wire.tls import NodeTls, client_in
 logger = logging.getLogger("raftpay.node")
 
 # Bytes that neither the kernel nor the client has taken; beyond this, no more requests of that client are started.
+_UNCOUNTED_BYTES_MAX: Final = 256 * 1024
+# The memory of a request that is decoded and not started, apart from its bytes.
+_MESSAGE_BYTES: Final = 200
+# Responses of one turn of the event loop, beyond which no more requests of their client are started.
 WRITE_BUFFER_BYTES_MAX: Final = 1024 * 1024
 # Requests started before that may still be answered, up to this many messages of the longest size.
 UNSENT_MESSAGES_MAX: Final = 8
@@ -35,12 +40,17 @@ UNSENT_MESSAGES_MAX: Final = 8
 # the event loop. uvloop reads up to 8 MB of one connection in a row, which takes a tenth of a second.
 BULK_BYTES: Final = 64 * 1024
 BULK_PER_TURN: Final = 4
+_TOGETHER_BYTES: Final = 32 * 1024
 # How long a closing connection may take to deliver its last responses.
 CLOSE_TIMEOUT_S: Final = 1.0
 # Those without a certificate have to log in. One too many, and the oldest has to go, as with handshakes.
 STRANGERS_MAX: Final = 256
 LOG_IN_TIMEOUT_S: Final = 3.0
 LOG_IN_BYTES_MAX: Final = 1024
+
+
+def _size_of(message: RpcMessage) -> int:
+    return len(message.params if isinstance(message, RpcRequest) else message.result)
 
 
 class _Connection(asyncio.Protocol):
@@ -55,6 +65,8 @@ class _Connection(asyncio.Protocol):
         # From connection_made on, which comes first.
         self._transport: asyncio.Transport
         self.caller = LOCAL
+        # Received while its caller had no time left (turns.py).
+        self._unread = b""
         # Decoded but not started: requests beyond the in-flight limit that came in one read.
         self._backlog: deque[RpcMessage] = deque()
         # Started but not answered.
@@ -101,7 +113,7 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # A cast, because uvloop's transports do not inherit from asyncio's.
         self._transport = transport = cast(asyncio.Transport, transport)
-        transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES_MAX)
+        transport.set_write_buffer_limits(high=_UNCOUNTED_BYTES_MAX)
         if (certificate := transport.get_extra_info("peercert")) is not None:
             client = client_in(certificate)
             self.caller = STRANGER if not certificate else NODE if client is None else known_client(*client)
@@ -119,37 +131,24 @@ class _Connection(asyncio.Protocol):
             self.hang_up(OVERLOADED, f"{limit} clients are connected already (connections_max); try another node")
 
     def identify(self, caller: Caller) -> None:
-        if self.caller is STRANGER:
+        was_stranger, self.caller = self.caller is STRANGER, caller
+        if was_stranger:
             self._decoder.message_bytes_max = self._front.limits.message_bytes_max
             self._front.forget(self)
             self._enter()
-        self.caller = caller
 
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
             return
-        if self.caller is STRANGER and len(data) > LOG_IN_BYTES_MAX:
+        if self.caller is STRANGER and len(self._unread) + len(data) > LOG_IN_BYTES_MAX:
             # Not decoded: a quarter of a megabyte of tiny requests would hold up everybody for a tenth of a second.
             self.hang_up(PROTOCOL, f"more than {LOG_IN_BYTES_MAX} bytes came before a token: log in first")
             return
-        try:
-            messages = self._decoder.feed(data)
-        except ProtocolError as error:
-            self.hang_up(PROTOCOL, str(error))
-            return
-        if (part_bytes := self._decoder.part_bytes) or self._is_part_known:
-            self._is_part_known = part_bytes > 0
-            self._front.patience.received(self, part_bytes, is_new=bool(messages), now_s=self._loop.time())
-        self.sent_several = len(messages) > 1
-        for message in messages:
-            if self._backlog or not self._has_room():
-                self._backlog.append(message)
-            else:
-                self._begin(message)
-        if len(data) >= BULK_BYTES and not self._is_closing:
+        self._unread += data
+        if len(data) >= BULK_BYTES:
             self._is_resting = True
             self._front.rest(self)
-        self._set_reading()
+        self._work_off()
 
     def wake(self) -> None:
         """Let it send more."""
@@ -159,6 +158,8 @@ class _Connection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self._is_write_paused = True
         self._front.patience.stopped_taking(self, self._loop.time())
+        # Not from within a write of the transport that may be closed.
+        self._loop.call_soon(self._front.patience.limit_replies)
         self._set_reading()
 
     def resume_writing(self) -> None:
@@ -190,14 +191,40 @@ class _Connection(asyncio.Protocol):
         )
 
     def _work_off(self) -> None:
-        """Start requests that were waiting for room, then continue reading if there is still some."""
-        while self._backlog and self._has_room() and not self._is_closing:
-            self._begin(self._backlog.popleft())
+        """Start the requests that there is room and time for, then continue reading if there is still some."""
+        turns, name, is_new = self._front.turns, self.caller.name, False
+        while not self._is_closing and (self._has_room() if self._backlog else self._unread):
+            if not turns.try_go(name, self._work_off):
+                break
+            begun_s = self._loop.time()
+            if not self._backlog:
+                is_new |= self._decode()
+            # Short requests that came together stay together: they may share a command or a read barrier.
+            size_bytes = 0
+            while self._backlog and size_bytes < _TOGETHER_BYTES and self._has_room() and not self._is_closing:
+                size_bytes += _size_of(self._backlog[0])
+                self._begin(self._backlog.popleft())
+            turns.charge(name, begun_s)
+        part_bytes = self._decoder.part_bytes + len(self._unread)
+        if self._backlog:
+            # Only the first can be longer than one read.
+            part_bytes += _size_of(self._backlog[0]) + _MESSAGE_BYTES * len(self._backlog)
+        if (part_bytes or self._is_part_known) and not self._is_closing:
+            self._is_part_known = part_bytes > 0
+            self._front.patience.received(self, part_bytes, is_new=is_new, now_s=self._loop.time())
         self._set_reading()
 
+    def _decode(self) -> bool:
+        """Returns whether a message has been completed."""
+        data, self._unread = self._unread, b""
+        try:
+            self._backlog += self._decoder.feed(data)
+        except ProtocolError as error:
+            self.hang_up(PROTOCOL, str(error))
+        self.sent_several = len(self._backlog) > 1
+        return bool(self._backlog)
+
     def _begin(self, message: RpcMessage) -> None:
-        if self._is_closing:
-            return
         if not isinstance(message, RpcRequest):
             self.hang_up(PROTOCOL, "a response to nothing: clients send requests, [0, id, method, params]")
             return
@@ -227,6 +254,8 @@ class _Connection(asyncio.Protocol):
         if self._responses:
             responses, self._responses, self._responses_bytes = self._responses, [], 0
             self._transport.write(responses[0] if len(responses) == 1 else b"".join(responses))
+            if self._is_write_paused:
+                self._front.patience.limit_replies()
         if self._backlog:
             self._work_off()
         else:
@@ -234,7 +263,7 @@ class _Connection(asyncio.Protocol):
 
     def _set_reading(self) -> None:
         """Read exactly while there is room for another request."""
-        may_read = not self._backlog and not self._is_resting and self._has_room()
+        may_read = not (self._backlog or self._is_resting or len(self._unread) >= BULK_BYTES) and self._has_room()
         if may_read is self._is_reading or self._is_closing:
             return
         self._is_reading = may_read
@@ -282,7 +311,7 @@ class ClientFront:
         self._server: Listener | None = None
         self.tls: NodeTls | None = None
         self._access: Callable[[], Mapping[str, Access]] = dict
-        self.patience = Patience(limits)
+        self.patience, self.turns = Patience(limits), Turns(self.loop)
         # Clients that have sent much, in the order of their next turns.
         self._resting: deque[_Connection] = deque()
         self._hang_ups = Repeats()
@@ -347,9 +376,16 @@ class ClientFront:
     # ---- for its connections ----------------------------------------------------------------------------------------
 
     def admit(self, connection: _Connection) -> bool:
-        """Count a new connection; False if there are too many."""
+        """Count a new connection; False if there are too many, and no other caller has more than its share."""
         if len(self._connections) >= self.limits.connections_max:
-            return False
+            counts = Counter(one.caller.name for one in self._connections)
+            ((name, most),) = counts.most_common(1)
+            if most <= counts[connection.caller.name] + 1:
+                return False
+            idlest = min((one for one in self._connections if one.caller.name == name), key=lambda one: one.in_flight)
+            idlest.hang_up(OVERLOADED, f"{name} has {most} connections, and another caller needs one (connections_max)")
+            self.forget(idlest)
+            idlest.abort()
         self._connections.add(connection)
         return True
 

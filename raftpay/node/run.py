@@ -20,6 +20,7 @@ from typing import Any, Final
 from raftpay.config import ClusterConfig, address_complaint
 from raftpay.errors import ConfigError, EngineStoppedError, RaftpayError, StorageError
 from raftpay.log import BackgroundHandler, log_line, log_through
+from raftpay.node.machine import memory_free_bytes
 from raftpay.node.node import Node
 from raftpay.node.systemd import tell_started
 from raftpay.node.watch import DataWatch
@@ -157,6 +158,7 @@ async def _serve(node: Node, stop: "asyncio.Future[None]", broken: "asyncio.Futu
         return error
     with contextlib.closing(watch):
         node.service.group_commit.host_refusal = watch.refusal
+        node.service.group_commit.pacing.memory_free_bytes = memory_free_bytes
         tell_started(asyncio.get_running_loop())
         failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")
         ends: list[asyncio.Future[Any]] = [stop, broken, failed]  # Any: their results differ in type

@@ -25,6 +25,7 @@ from raftpay.replica.epochs import Epoch, Turn, encode_turn
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, Refusals, StandIn
 from raftpay.service.command_time import CommandTime
+from raftpay.service.pacing import Pacing
 from raftpay.service.protection import Fences
 from raftpay.service.requests import CheckedRequest, build_command, signed
 from raftpay.service.write_queue import QueuedWrite, WriteQueue
@@ -70,6 +71,8 @@ IDLE_SAMPLE_NS: Final = 10 * 10**9
 DOUBT_SAMPLE_NS: Final = 10**9
 # How often to search the queue for requests that have waited too long, instead of once per such request.
 EXPIRE_EVERY_S: Final = 0.02
+# How often to ask whether requests that pacing.py holds back may go.
+HELD_TIMER_S: Final = 0.02
 # A new leader is ready as soon as its first entry is committed: check again soon.
 READY_TIMER_S: Final = 0.05
 
@@ -94,7 +97,11 @@ class GroupCommit:
         self._queue = WriteQueue(
             size_bytes_max=config.limits.queue_bytes_max,
             small_events_max=config.commit.command_events_max // SMALL_PER_COMMAND,
+            requests_max=config.limits.queue_requests_max,
         )
+        self.pacing = Pacing(ledger, self._loop.time, self._queue.small_events_max)
+        self._held_timer: asyncio.TimerHandle | None = None
+        self._proposed_s = 0.0
         # Proposed but not applied, one batch per command, by a running number. A sweep is an empty batch.
         self._in_flight: dict[int, list[QueuedWrite]] = {}
         self._proposed_count = 0
@@ -180,7 +187,7 @@ class GroupCommit:
             call.refuse(UNAVAILABLE, STOPPING)
             return
         limits, request = self._limits, signed(request, call.caller.recorded_name)
-        if len(self._queue) >= limits.queue_requests_max or not self._queue.has_room(call, request):
+        if not self._queue.has_room(call, request):
             call.refuse(
                 OVERLOADED,
                 f"{len(self._queue)} requests of {self._queue.size_bytes} bytes wait already (limits "
@@ -241,6 +248,10 @@ class GroupCommit:
         self._rest_timer = None
         self._pump()
 
+    def _look_at_held(self) -> None:
+        self._held_timer = None
+        self._pump()
+
     def _pump_soon(self) -> None:
         self._is_pump_due = True
         self._loop.call_soon(self._pump)
@@ -260,11 +271,14 @@ class GroupCommit:
     def _propose_waiting(self) -> None:
         """Raises like `check_writable`."""
         queue, events_max = self._queue, self._commit.command_events_max
-        while queue.event_count and self._has_room():
+        queue.held = self.pacing.held(queue)
+        if queue.held and self._held_timer is None:
+            self._held_timer = self._loop.call_later(HELD_TIMER_S, self._look_at_held)
+        while queue.has_due and self._has_room():
             if self._rest_timer is not None:
                 if self._rest_events:
                     taken = self._propose_next(queue.take_small, self._rest_events)
-                    self._rest_events -= sum(map(_event_count_of, taken))
+                    self._rest_events -= sum(write.request.weight for write in taken)
                 return
             may_overtake = self._overtaking_count < OVERTAKING_MAX and queue.has_large
             if may_overtake and self._propose_next(queue.take_small, events_max):
@@ -280,6 +294,8 @@ class GroupCommit:
         for write in take(events_max, self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX):
             if write.request.version > version:
                 write.call.refuse(UNSUPPORTED, TOO_EARLY.format(write.request.feature, write.request.version, version))
+            elif write.request.heavy_kib and (why := self.pacing.complaint(write.request.heavy_kib)):
+                write.call.refuse(OVERLOADED, why)
             elif write.request.after is None or write.may_follow:
                 batch.append(write)
             else:
@@ -301,7 +317,7 @@ class GroupCommit:
             command = build_command(time, [*map(_request_of, batch)], version=version or self.version)
             if after is not None:
                 command = encode_turn(Turn(self._machine.epoch, after, command))
-            self._proposed_count += 1
+            self._proposed_count, self._proposed_s = self._proposed_count + 1, self._loop.time()
             self._raft.propose_then(command, partial(self._ended, self._proposed_count))
         except (NotLeaderError, DiskFullError, ClockError) as error:
             self._tell_disk(error)
@@ -349,7 +365,9 @@ class GroupCommit:
         if error is None:
             self._spread(batch, results)
             if batch:
-                self._raft.vitals.commits.add(self._loop.time() - batch[0].deadline + self._limits.request_timeout_s)
+                now_s = self._loop.time()
+                self.pacing.ended(batch, now_s - self._proposed_s - self._raft.pace.round_trip_us / 1e6)
+                self._raft.vitals.commits.add(now_s - batch[0].deadline + self._limits.request_timeout_s)
         else:
             self._refuse(batch, error)
         self._is_lone_caller = len(batch) == 1 and not self._in_flight and not self._queue.event_count
@@ -481,7 +499,7 @@ class GroupCommit:
     def abandon(self) -> None:
         """Leave no timer running, and no call without an answer."""
         self._stop_sweeping()
-        for timer in (self._deadline_timer, self._rest_timer):
+        for timer in (self._deadline_timer, self._rest_timer, self._held_timer):
             if timer is not None:
                 timer.cancel()
         for write in self._queue.take_all():

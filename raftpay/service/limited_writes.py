@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
-from raftpay.ledger import Transfer, TransferFlag, TransferRecord
+from raftpay.ledger import TransactionRecord, Transfer, TransferFlag, TransferRecord
 from raftpay.ledger.logged import scan_transfers
 from raftpay.ledger.permissions import is_theirs, may_target
 from raftpay.ledger.slices import Slices
@@ -24,12 +24,14 @@ from raftpay.service.callers import current
 from raftpay.service.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, UNSUPPORTED, Call, StandIn
 from raftpay.service.group_commit import TOO_EARLY, GroupCommit
 from raftpay.service.hold_owners import Claims, foreign_hold, with_marks
-from raftpay.service.own_accounts import Sight, refusal, transfers_in
+from raftpay.service.own_accounts import Sight, refusal, reversed_on_conditions, transfers_in
+from raftpay.service.questions import LIGHT_ROWS_MAX
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.receipts import Receipting
 from raftpay.service.requests import CheckedRequest
 
 _PENDING: Final = int(TransferFlag.PENDING)
+_VOID: Final = int(TransferFlag.VOID_PENDING)
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
 # What precedes the events in an encoded request.
 _HEAD_BYTES: Final = 2
@@ -87,25 +89,29 @@ class LimitedWrites:
             self._group_commit.submit(call, request)
 
     def _take_limited(self, call: Call, request: CheckedRequest, prefix: str) -> None:
-        events, version = transfers_in(request), self._group_commit.version
         if self._knows_callers:
-            self._reads.submit_local(call, self._check(call, request, events, prefix))
-        elif version >= CALLERS_VERSION:
+            is_heavy = request.event_count > LIGHT_ROWS_MAX
+            self._reads.submit_local(call, self._check(call, request, prefix), is_heavy=is_heavy)
+            return
+        events, version = transfers_in(request), self._group_commit.version
+        if version >= CALLERS_VERSION:
             self._group_commit.sweep()
             call.refuse(UNAVAILABLE, "the cluster is switching to a new command version; try again")
         elif any(event.target_id and not is_theirs(event.debit_account, prefix) for event in events):
             what = "a limited token's reversal, or its post or void that names no debit account of its own,"
             call.refuse(UNSUPPORTED, TOO_EARLY.format(what, CALLERS_VERSION, version))
         elif write := self._claim(call, events, _holds(events, (prefix,)), prefix):
-            self._reads.submit_local(write, self._check(write, request, events, prefix))
+            self._reads.submit_local(write, self._check(write, request, prefix))
 
-    def _check(self, call: Call, request: CheckedRequest, events: list[Transfer], prefix: str) -> Slices[None]:
+    def _check(self, call: Call, request: CheckedRequest, prefix: str) -> Slices[None]:
         """In slices, because old holds and ids are looked up on disk."""
         term, was_ready, ledger = self._raft.term, self._raft.is_ready, self._ledger
+        events = transfers_in(request)
         ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
-        found = yield from ledger.queries.lookup_transfers(ids)
+        found = yield from ledger.queries.lookup_transfers(ids, lambda record: replace(record, metadata={}))
         sight = Sight(prefix, events, {one.id: one for one in found if one is not None})
-        complaint = sight.complaint_about_credits(ledger.lookup_accounts(sight.credited_in_trial()))
+        credited = sight.credited_in_trial() + (yield from self._refunded_in_trial(request, prefix))
+        complaint = sight.complaint_about_credits(ledger.lookup_accounts([id_])[0] for id_ in dict.fromkeys(credited))
         if complaint := complaint or (yield from self._complaint_about_targets(call, sight.targets(), prefix)):
             call.refuse(FORBIDDEN, refusal(call.caller.name, prefix, complaint))
         elif not was_ready or self._raft.term != term:
@@ -115,6 +121,18 @@ class LimitedWrites:
             self._submit(call, request)
         else:
             self._group_commit.submit(call, request)
+
+    def _refunded_in_trial(self, request: CheckedRequest, prefix: str) -> Slices[list[str]]:
+        """The accounts of others that new transactions credit by undoing another one, if their conditions are met."""
+
+        def payers(record: TransactionRecord) -> list[str]:
+            return [leg.debit_account for leg in record.legs if not leg.flags & (_PENDING | _VOID)]
+
+        credited: list[str] = []
+        for ids in reversed_on_conditions(request):
+            made, undone = yield from self._ledger.queries.map_transactions(ids, prefix, payers)
+            credited += undone if undone and made is None else ()
+        return [name for name in credited if not is_theirs(name, prefix)]
 
     def _complaint_about_targets(
         self, call: Call, targets: Sequence[tuple[Transfer, TransferRecord]], prefix: str

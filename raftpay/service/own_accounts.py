@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from raftpay.ledger import (
     ID_LENGTH_MAX,
+    LEGS_MAX,
     Account,
     AccountFlag,
     AccountRecord,
@@ -46,6 +47,8 @@ _FILES, _RUNS = "raftpay:files", "raftpay:runs"
 _REGISTER: Final = (Account(_FILES, "XXX"), Account(_RUNS, "XXX"))
 _SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
 _TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
+_LINKED: Final = int(TransferFlag.LINKED)
+_USES_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED)
 _IMPORTED_HOLD: Final = int(TransferFlag.IMPORTED | TransferFlag.PENDING)
 # What such a transfer moves can be taken back at no cost.
 _TRIAL: Final = int(TransferFlag.LINKED | TransferFlag.PENDING)
@@ -74,10 +77,18 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
         return batch.events
     # A condition can break the chain after its last leg.
     return [
-        replace(leg, flags=leg.flags | TransferFlag.LINKED) if event.conditions else leg
+        replace(leg, flags=leg.flags | _LINKED) if event.conditions else leg
         for event in batch.events
         for leg in completed(event.id[: ID_LENGTH_MAX + 1], event.legs, None)
     ]
+
+
+def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
+    """The ids of its transactions that undo another one if conditions are met, each with the id of that."""
+    # Each of them weighs as much as the most legs.
+    if request.event_count < LEGS_MAX or not isinstance(batch := _batch_of(request.encoded), CreateTransactions):
+        return []
+    return [(event.id, event.reverses) for event in batch.events if event.reverses and event.conditions]
 
 
 def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
@@ -91,7 +102,7 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
         if not event.flags & _TARGETED:
             yield event.debit_account
         # The amount of a balancing transfer tells the balance, the result of an import when the account was opened.
-        if event.flags & (TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED):
+        if event.flags & _USES_CREDIT:
             yield event.credit_account
 
 
@@ -108,16 +119,14 @@ def used_by_accounts(request: CreateAccounts) -> Iterator[str]:
 
 
 def only_theirs(reply: object, prefix: str) -> object:
-    """The reply without transfers between other accounts: to the caller they do not exist."""
-    if isinstance(reply, Page):
-        items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_theirs(one.id, prefix)]
-        return Page(items, reply.cursor)
-    if not isinstance(reply, list):
+    """The reply without accounts that have the prefix, but belong to the ledger itself."""
+    if not isinstance(reply, Page):
         return reply
-    return [None if isinstance(one, TransferRecord) and not _concerns(one, prefix) else one for one in reply]
+    items = [one for one in reply.items if not isinstance(one, AccountRecord) or is_theirs(one.id, prefix)]
+    return Page(items, reply.cursor)
 
 
-def _concerns(transfer: TransferRecord, prefix: str) -> bool:
+def concerns(transfer: TransferRecord, prefix: str) -> bool:
     if transfer.debit_account == _FILES and (message := _OF_MESSAGE.fullmatch(transfer.id)):
         return is_theirs(message[1], prefix)
     return is_theirs(transfer.debit_account, prefix) or is_theirs(transfer.credit_account, prefix)
@@ -189,7 +198,12 @@ class Sight:
     def credited_in_trial(self) -> list[str]:
         """The accounts of others that are credited by a hold, or in a chain that a later event can break."""
         trials = (event for event in self._new if event.flags & _TRIAL and not event.flags & _TARGETED)
-        return [event.credit_account for event in trials if not is_theirs(event.credit_account, self._prefix)]
+        credited = [event.credit_account for event in trials]
+        # A reversal credits the account that its target has debited.
+        credited += [
+            target.debit_account for event, target in self.targets() if event.flags & (_LINKED | _SETTLING) == _LINKED
+        ]
+        return [name for name in credited if not is_theirs(name, self._prefix)]
 
     @staticmethod
     def complaint_about_credits(accounts: Iterable[AccountRecord | None]) -> str:
@@ -216,4 +230,4 @@ class Sight:
         return result
 
     def _is_visible(self, transfer_id: str) -> bool:
-        return transfer_id in self._known and _concerns(self._known[transfer_id], self._prefix)
+        return transfer_id in self._known and concerns(self._known[transfer_id], self._prefix)

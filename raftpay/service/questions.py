@@ -1,4 +1,4 @@
-"""Queries take turns: each is answered in slices, and no client waits for more than one slice of each of the others.
+"""Queries take turns: each is answered in slices, and no caller waits for more than one slice of each of the others.
 
 Between two slices the event loop handles messages, heartbeats and payments. An exception in a query ends only that
 query: its client is told, and the others are answered.
@@ -6,7 +6,7 @@ query: its client is told, and the others are answered.
 
 import asyncio
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator
 from functools import partial
 from typing import Final
@@ -15,72 +15,116 @@ from raftpay.errors import StorageError
 from raftpay.ledger.slices import Job, RunJob
 from raftpay.log import log_line
 from raftpay.service.calls import UNAVAILABLE, Call, Outlet
+from raftpay.service.shares import Shares
 
 logger = logging.getLogger("raftpay.node")
 
-# A call, and the steps that answer it.
-Question = tuple[Call, Iterator[Job | None]]
+# A call, the steps that answer it, and whether they are heavy: they may hold more than LIGHT_ROWS_MAX rows.
+Question = tuple[Call, Iterator[Job | None], bool]
 
 # How long queries may block the event loop in one go, not counting the current step.
 SLICE_S: Final = 0.002
+_PAUSE_S_MAX: Final = 0.005
+LIGHT_ROWS_MAX: Final = 32
+# So many heavy queries of one caller are under way at once.
+HEAVY_MAX: Final = 4
 _DONE: Final = object()
 
 
 class Questions:
-    """Queries that may be answered now. name: this node's."""
+    """Queries that may be answered now. name: this node's.
+
+    counts, sizes: of those that are not answered yet, and of those that somebody has announced with `count_in`.
+    """
 
     def __init__(self, name: str, run_job: RunJob) -> None:
         self._name, self._run_job = name, run_job
         self._loop = asyncio.get_running_loop()
-        # Per connection, in order of arrival. The first connection is next.
+        # Per connection, in order of arrival.
         self._lines: dict[Outlet, deque[Question]] = {}
-        # The same for connections whose first query waits for a read.
-        self._waiting: dict[Outlet, deque[Question]] = {}
-        self.count = self.size_bytes = 0
+        # By caller, the connections whose first query can go on. The first one of the first caller is next.
+        self._ready: dict[str, deque[Outlet]] = {}
+        # By caller, the connections whose first query is heavy. The first HEAVY_MAX are under way.
+        self._heavy: defaultdict[str, deque[Outlet]] = defaultdict(deque)
+        self._is_due = False
+        self.counts, self.sizes = Shares(), Shares()
 
-    def add(self, call: Call, steps: Iterator[Job | None]) -> None:
+    @property
+    def count(self) -> int:
+        return self.counts.total
+
+    def count_in(self, call: Call, step: int) -> None:
+        """step: 1 or -1."""
+        self.counts.add(call.caller.name, step)
+        self.sizes.add(call.caller.name, step * call.size_bytes)
+
+    def add(self, call: Call, steps: Iterator[Job | None], *, is_heavy: bool = False) -> None:
         """Answer the call with these steps when it is its connection's turn."""
-        (self._waiting.get(call.outlet) or self._line_of(call.outlet)).append((call, steps))
-        self.count += 1
-        self.size_bytes += call.size_bytes
+        line = self._lines.setdefault(call.outlet, deque())
+        line.append((call, steps, is_heavy))
+        self.count_in(call, 1)
+        if len(line) == 1:
+            self._start(line[0])
 
-    def _line_of(self, outlet: Outlet) -> deque[Question]:
-        if not self._lines:
-            self._loop.call_soon(self._answer_some)
-        return self._lines.setdefault(outlet, deque())
+    def _start(self, question: Question) -> None:
+        call, _, is_heavy = question
+        if is_heavy:
+            self._heavy[call.caller.name].append(call.outlet)
+        if not is_heavy or len(self._heavy[call.caller.name]) <= HEAVY_MAX:
+            self._make_ready(call.caller.name, call.outlet)
 
-    def _has_read(self, outlet: Outlet) -> None:
-        if outlet in self._waiting:
-            self._line_of(outlet).extend(self._waiting.pop(outlet))
+    def _make_ready(self, name: str, outlet: Outlet) -> None:
+        if outlet in self._lines:
+            self._ready.setdefault(name, deque()).append(outlet)
+            if not self._is_due:
+                self._is_due = True
+                self._loop.call_soon(self._answer_some)
 
     def close(self) -> None:
         """Refuse what waits."""
-        for line in (*self._lines.values(), *self._waiting.values()):
-            for call, _ in line:
+        for line in self._lines.values():
+            for call, _, _ in line:
+                self.count_in(call, -1)
                 if call.is_open:
                     call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
-        self._lines.clear()
-        self._waiting.clear()
-        self.count = self.size_bytes = 0
+        for table in (self._lines, self._ready, self._heavy):
+            table.clear()
 
     def _answer_some(self) -> None:
         end = self._loop.time() + SLICE_S
-        while self._lines:
-            outlet = next(iter(self._lines))
-            line = self._lines.pop(outlet)
-            step = self._go_on(*line[0])
+        while self._ready:
+            outlets = self._ready.pop(name := next(iter(self._ready)))
+            line = self._lines[outlet := outlets.popleft()]
+            if outlets:
+                self._ready[name] = outlets
+            step = self._go_on(*line[0][:2])
             if step is _DONE:
-                self.size_bytes -= line.popleft()[0].size_bytes
-                self.count -= 1
-            if isinstance(step, Job):
-                self._waiting[outlet] = line
-                self._run_job(step, partial(self._has_read, outlet))
-            elif line:
-                self._lines[outlet] = line
+                self._finish(line)
+            elif isinstance(step, Job):
+                self._run_job(step, partial(self._make_ready, name, outlet))
+            else:
+                self._make_ready(name, outlet)
             if self._loop.time() >= end:
                 break
-        if self._lines:
-            self._loop.call_soon(self._answer_some)
+        self._is_due = bool(self._ready)
+        if self._is_due:
+            # A slice that could not be short is followed by a pause, in which payments have the loop.
+            if (over_s := self._loop.time() - end) > SLICE_S:
+                self._loop.call_later(min(over_s, _PAUSE_S_MAX), self._answer_some)
+            else:
+                self._loop.call_soon(self._answer_some)
+
+    def _finish(self, line: deque[Question]) -> None:
+        call, _, is_heavy = line.popleft()
+        self.count_in(call, -1)
+        if is_heavy:
+            (heavy := self._heavy[call.caller.name]).remove(call.outlet)
+            if len(heavy) >= HEAVY_MAX:
+                self._make_ready(call.caller.name, heavy[HEAVY_MAX - 1])
+        if line:
+            self._start(line[0])
+        else:
+            del self._lines[call.outlet]
 
     def _go_on(self, call: Call, steps: Iterator[Job | None]) -> object:
         """Do the next step. Returns what it yields, or _DONE if it was the last one."""

@@ -34,7 +34,6 @@ class LinearizableReads:
         self._timeout_s = limits.request_timeout_s
         # In order of arrival; the current round covers none of them.
         self._waiting: list[Question] = []
-        self._waiting_bytes = 0
         # The current round, and the reads that it covers.
         self._round: asyncio.Task[None] | None = None
         self._served: list[Question] = []
@@ -47,42 +46,52 @@ class LinearizableReads:
         # Rounds since the start; compared with the number of reads it shows how well they share.
         self.round_count = 0
 
-    def submit(self, call: Call, steps: Iterator[Job | None], ahead: Iterator[Job | None] | None = None) -> None:
+    def submit(
+        self,
+        call: Call,
+        steps: Iterator[Job | None],
+        ahead: Iterator[Job | None] | None = None,
+        *,
+        is_heavy: bool = False,
+    ) -> None:
         """Answer the call with these steps once the state is known to be as new as any answer given before.
 
         ahead: steps that make those quicker and raise nothing. If no other read is there, they run during the round.
+        is_heavy: as in questions.py.
         """
         if self._has_room(call):
-            self._waiting.append((call, steps))
-            self._waiting_bytes += call.size_bytes
+            self._waiting.append((call, steps, is_heavy))
+            self._due.count_in(call, 1)
             if self._round is None:
                 self._start_round()
                 if ahead is not None and not self._due.count:
                     self._due.add(call, ahead)
 
-    def submit_local(self, call: Call, steps: Iterator[Job | None]) -> None:
+    def submit_local(self, call: Call, steps: Iterator[Job | None], *, is_heavy: bool = False) -> None:
         """Answer the call with these steps from this node's current state."""
         if self._has_room(call):
-            self._due.add(call, steps)
+            self._due.add(call, steps, is_heavy=is_heavy)
 
-    def submit_recent(self, call: Call, steps: Iterator[Job | None], *, age_max_s: float) -> None:
+    def submit_recent(
+        self, call: Call, steps: Iterator[Job | None], *, age_max_s: float, is_heavy: bool = False
+    ) -> None:
         """Answer the call at once if this node's state is known to be at most so old, else as `submit` does."""
         age_s = self._loop.time() - self._confirmed_s
         if age_s > age_max_s:
-            self.submit(call, steps)
+            self.submit(call, steps, is_heavy=is_heavy)
             return
-        self.submit_local(call, steps)
+        self.submit_local(call, steps, is_heavy=is_heavy)
         # In time for the next reads, so that a steady stream of them never waits.
         if age_s > age_max_s / 2 and self._round is None:
             self._start_round()
 
     def _has_room(self, call: Call) -> bool:
-        count, size_bytes = len(self._waiting) + self._due.count, self._waiting_bytes + self._due.size_bytes
+        name, counts, sizes = call.caller.name, self._due.counts, self._due.sizes
         # There are as many places again for connections that ask nothing else, which a flood must not keep out.
-        if count >= self._waiting_max * (1 if call.outlet.in_flight > 1 else 2):
-            call.refuse(OVERLOADED, f"{count} reads are waiting already (queue_requests_max); try again later")
-        elif call.size_bytes > max(_SHORT_BYTES_MAX, self._size_bytes_max - size_bytes):
-            call.refuse(OVERLOADED, f"reads of {size_bytes} bytes are waiting already; try again later")
+        if not counts.has_room(name, 1, self._waiting_max * (1 if call.outlet.in_flight > 1 else 2)):
+            call.refuse(OVERLOADED, f"{counts.total} reads are waiting already (queue_requests_max); try again later")
+        elif call.size_bytes > _SHORT_BYTES_MAX and not sizes.has_room(name, call.size_bytes, self._size_bytes_max):
+            call.refuse(OVERLOADED, f"reads of {sizes.total} bytes are waiting already; try again later")
         return call.is_open
 
     async def close(self) -> None:
@@ -90,13 +99,15 @@ class LinearizableReads:
         if self._round is not None:
             self._round.cancel()
             await asyncio.gather(self._round, return_exceptions=True)
-        for call, _ in self._waiting:
+        for call, _, _ in self._waiting:
             call.refuse(UNAVAILABLE, "this node is stopping, ask another one")
         self._waiting.clear()
         self._due.close()
 
     def _start_round(self) -> None:
-        self._served, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        self._served, self._waiting = self._waiting, []
+        for call, _, _ in self._served:
+            self._due.count_in(call, -1)
         self.round_count += 1
         self._begun_s = self._loop.time()
         self._round = asyncio.create_task(self._confirm(), name="read barrier")
@@ -113,14 +124,14 @@ class LinearizableReads:
         match error:
             case None:
                 self._confirmed_s = self._begun_s
-                for call, steps in served:
-                    self._due.add(call, steps)
+                for call, steps, is_heavy in served:
+                    self._due.add(call, steps, is_heavy=is_heavy)
             case RaftError():
                 # A read changes nothing, so a lost one has no unknown outcome: the client just asks another node.
-                for call, _ in served:
+                for call, _, _ in served:
                     self._refusals.refuse_not_leader(call, self._raft.leader)
             case TimeoutError():
-                for call, _ in served:
+                for call, _, _ in served:
                     call.refuse(UNAVAILABLE, f"no majority confirmed the leader within {self._timeout_s} s; try again")
             case asyncio.CancelledError():
                 self._waiting = served + self._waiting

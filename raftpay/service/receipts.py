@@ -15,6 +15,7 @@ from raftpay.ledger import AccountBalances, Ledger, MovedLeg, Receipt, Transacti
 from raftpay.ledger.permissions import is_theirs, prefix_of
 from raftpay.ledger.slices import Slices
 from raftpay.service.calls import UNKNOWN, Call, StandIn
+from raftpay.service.questions import LIGHT_ROWS_MAX
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.requests import CheckedRequest
 
@@ -44,7 +45,8 @@ class Receipting(StandIn):
         prefix = prefix_of(self.caller.name, self._ledger.access)
         if prefix or not all(receipts):
             applied = _Applied(self._call)
-            self._reads.submit_local(applied, self._complete(applied, (time, results), receipts, prefix))
+            steps = self._complete(applied, (time, results), receipts, prefix)
+            self._reads.submit_local(applied, steps, is_heavy=self._request.event_count > LIGHT_ROWS_MAX)
         else:
             self._call.answer((time, results, _joined(receipts)))
 
@@ -69,11 +71,11 @@ class _Applied(StandIn):
 
 def find_receipts(ledger: Ledger, ids: Sequence[str], prefix: str) -> Slices[list[Receipt]]:
     """Of transactions that exist or were refused, as a caller with that prefix may see them."""
-    records = yield from ledger.queries.lookup_transactions(ids, prefix)
+    records = yield from ledger.queries.map_transactions(ids, prefix, _receipt_of)
     others = [id_ for id_, record in zip(ids, records, strict=True) if record is None]
     refusals = yield from ledger.queries.refusals(others, prefix)
     of_refused = (Receipt() if refusal is None else refusal.receipt() for refusal in refusals)
-    return [next(of_refused) if record is None else _receipt_of(record) for record in records]
+    return [next(of_refused) if record is None else record for record in records]
 
 
 def _receipt_of(record: TransactionRecord) -> Receipt:

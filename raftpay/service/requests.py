@@ -30,6 +30,7 @@ from raftpay.ledger.types import (
     Transfer,
     TransferFlag,
 )
+from raftpay.service.weights import check_legs, check_pairs, copied_bytes, heavy_kib
 
 # Events that are no longer than this on average are not examined further: their texts can do no harm.
 _SHORT_EVENT_BYTES: Final = 256
@@ -96,6 +97,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     encoded_at: if given, it makes the bytes that are logged instead of `encoded`, from the time of their first event.
     version: the first version of commands that can hold it. feature: what needs that version, for a message.
     by: the encoded name of its caller, which follows a batch of events in the log; size_bytes includes it.
+    heavy_kib: about how much metadata its rows store, if that is unusually much for their number; otherwise 0.
     """
 
     encoded: msgspec.Raw
@@ -106,6 +108,12 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     version: int = COMMAND_VERSION_MIN
     feature: str = ""
     by: bytes = b""
+    heavy_kib: int = 0
+
+    @property
+    def weight(self) -> int:
+        """How much of a command it fills, in events."""
+        return max(self.event_count, self.heavy_kib) if self.heavy_kib else self.event_count
 
     @property
     def is_transfers(self) -> bool:
@@ -116,6 +124,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
 def check_create_accounts(events: Buffer) -> CheckedRequest:
     """Check a batch of accounts, a msgpack array. Raises ProtocolError naming the event and the field."""
     try:
+        check_pairs(events, Account)
         accounts = _accounts_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Account)) from error
@@ -131,6 +140,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
             return _checked(encoded, count, _feature(flags))
         return CheckedRequest(msgspec.Raw(encoded), len(encoded), count)
     try:
+        check_pairs(events, Transfer)
         transfers = _transfers_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Transfer)) from error
@@ -140,12 +150,14 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
 def check_create_transactions(events: Buffer) -> CheckedRequest:
     """Check a batch of transactions, a msgpack array. Raises ProtocolError naming the event and the field."""
     try:
-        weight = scan_transactions(events) or sum(event.weight for event in _transactions_decoder.decode(events))
+        if not (weight := scan_transactions(events)):
+            check_legs(events)
+            weight = sum(event.weight for event in _transactions_decoder.decode(events))
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Transaction)) from error
     if weight > BATCH_EVENTS_MAX:
         raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
-    return _checked(b"\x92\x06" + events, weight, "transactions")
+    return _checked(b"\x92\x06" + events, weight, "transactions", copied_bytes(events))
 
 
 def _flags_of(events: Sequence[Account | Transfer]) -> int:
@@ -217,11 +229,12 @@ def word_complaint(error: Exception) -> tuple[str, str]:
     return complaint["path"] or "", what[:1].lower() + what[1:]
 
 
-def _checked(encoded: bytes, event_count: int, feature: str = "") -> CheckedRequest:
+def _checked(encoded: bytes, event_count: int, feature: str = "", copied: int = 0) -> CheckedRequest:
     if event_count == 0:
         raise ProtocolError("events: found none, expected at least one")
     version = CALLERS_VERSION if feature else COMMAND_VERSION_MIN
-    return CheckedRequest(msgspec.Raw(encoded), len(encoded), event_count, None, None, version, feature)
+    heavy = heavy_kib(len(encoded) + copied, event_count) if feature else 0
+    return CheckedRequest(msgspec.Raw(encoded), len(encoded), event_count, None, None, version, feature, b"", heavy)
 
 
 def _explain(error: Exception, events: Buffer, kind: type[msgspec.Struct]) -> str:

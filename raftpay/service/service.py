@@ -13,8 +13,16 @@ from typing import Any, Final, NamedTuple
 from msgspec import Struct
 
 from raftpay import operations
-from raftpay.config import ClusterConfig
-from raftpay.errors import ClosedBooksError, CursorLost, NotCommitted, NotLeaderError, ProtocolError, Rejected
+from raftpay.config import MIB, ClusterConfig
+from raftpay.errors import (
+    ClosedBooksError,
+    CursorLost,
+    NotCommitted,
+    NotLeaderError,
+    ProtocolError,
+    Rejected,
+    TooLargeError,
+)
 from raftpay.indicators import Samples
 from raftpay.ledger import ID_LENGTH_MAX, ChangePage, Ledger, UpdateAccount
 from raftpay.ledger.slices import Slices
@@ -30,12 +38,18 @@ from raftpay.service.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RES
 from raftpay.service.cursors import read_cursor, with_lineage
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.limited_writes import LimitedWrites
+from raftpay.service.lookups import LookupReply
 from raftpay.service.openings import Openings
 from raftpay.service.overview import Overview
 from raftpay.service.own_accounts import Uses, complaint_about, only_theirs, refusal
 from raftpay.service.protection import Protection
+from raftpay.service.questions import LIGHT_ROWS_MAX
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.tails import Tails, changes_after
+from raftpay.wire.rpc import MESSAGE_BYTES_MAX
+
+# Decoding a whole message of tiny values would block the loop.
+REQUEST_BYTES_MAX: Final = MIB
 
 
 class Setting(Struct, frozen=True):
@@ -46,6 +60,7 @@ class Setting(Struct, frozen=True):
     founding_id: int = 0
     name: str = ""
     prefix: str = ""
+    reply_bytes_max: int = MESSAGE_BYTES_MAX
 
 
 # Returns the reply, or the slices that compute it. Pure: the simulator repeats it. Any: the request type of the row.
@@ -59,6 +74,7 @@ class Entry(NamedTuple):
     answer: of a query on the ledger. check: of a batch, whose bytes go into the log as they came.
     is_guarded: a Write needs the leader of an open ledger, of the lineage that its client knows. Only what must work
         on a closed ledger says False.
+    is_long: its request may fill a message, as a batch or a lookup may. Others end at REQUEST_BYTES_MAX.
     """
 
     handle: Callable[["Service", Call, Any], None]  # Any: as above
@@ -66,6 +82,7 @@ class Entry(NamedTuple):
     answer: Answer | None = None
     check: Callable[[memoryview], requests.CheckedRequest] | None = None
     is_guarded: bool = True
+    is_long: bool = False
 
 
 class Service:
@@ -104,6 +121,10 @@ class Service:
                 if call.outlet.lineage not in (None, self._machine.epoch.lineage):
                     call.refuse(RESTORED, self._loss(call.outlet.lineage))
                     return
+            if call.size_bytes > REQUEST_BYTES_MAX and not (
+                entry.check or entry.is_long or operation.request is Lookup
+            ):
+                raise TooLargeError(f"params: found {call.size_bytes} bytes, expected at most {REQUEST_BYTES_MAX}")
             request = read()
             if caller.accounts and (complaint := complaint_about(operation, entry.uses, request, caller.accounts)):
                 call.refuse(FORBIDDEN, refusal(caller.name, caller.accounts, complaint))
@@ -143,17 +164,17 @@ class Service:
 
     # ---- queries ----------------------------------------------------------------------------------------------------
 
-    def _question(self, answer: Answer, call: Call, asked: Request) -> None:
+    def _question(self, answer: Answer, call: Call, asked: Request, *, is_heavy: bool = True) -> None:
         if self._is_old(call, asked):
             return
         steps, read = self._answer(call, answer, asked), _read_of(asked)
         if read == "linearizable":
             ahead = self._ledger.queries.ahead_of(asked.query) if isinstance(asked, OfTransfers) else None
-            self.reads.submit(call, steps, ahead)
+            self.reads.submit(call, steps, ahead, is_heavy=is_heavy)
         elif read == "local":
-            self.reads.submit_local(call, steps)
+            self.reads.submit_local(call, steps, is_heavy=is_heavy)
         else:
-            self.reads.submit_recent(call, steps, age_max_s=read)
+            self.reads.submit_recent(call, steps, age_max_s=read, is_heavy=is_heavy)
 
     def _is_old(self, call: Call, asked: Request, *, has_asked_leader: bool = False) -> bool:
         """Whether another cluster has newer books than the call may be answered from; it is refused then."""
@@ -175,9 +196,14 @@ class Service:
         if call.outlet.is_full:
             call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")
             return
-        lineage = self._machine.epoch.lineage
+        lineage, size_bytes = self._machine.epoch.lineage, self._config.limits.message_bytes_max
         setting = Setting(
-            self._raft.applied_index, self._machine.epoch, self._raft.founding_id, caller.name, caller.accounts
+            self._raft.applied_index,
+            self._machine.epoch,
+            self._raft.founding_id,
+            caller.name,
+            caller.accounts,
+            size_bytes,
         )
         try:
             reply = answer(self._ledger, setting, read_cursor(asked, lineage))
@@ -187,6 +213,8 @@ class Service:
             self._refuse_cursor(call, error)
         except Rejected as error:
             call.refuse(f"{INVALID}/{error.code}", str(error))
+        except TooLargeError as error:
+            self._refusals.refuse(call, error)
         except NotCommitted as error:
             call.refuse(UNAVAILABLE, str(error))
         except ValueError as error:
@@ -196,7 +224,7 @@ class Service:
             if caller.accounts:
                 reply = only_theirs(reply, caller.accounts)
             # A chain cannot be split, and refusing its page would end the stream for good.
-            size_bytes_max = None if isinstance(reply, ChangePage) else self._config.limits.message_bytes_max
+            size_bytes_max = None if isinstance(reply, ChangePage) else size_bytes
             call.answer(with_lineage(reply, lineage), size_bytes_max=size_bytes_max)
 
     def _refuse_cursor(self, call: Call, error: CursorLost) -> None:
@@ -237,8 +265,17 @@ def _access_list(ledger: Ledger, at: Setting, _: object) -> list[operations.Acce
     ]
 
 
-def _query(answer: Answer, uses: Uses) -> Entry:
-    return Entry(lambda service, call, asked: service._question(answer, call, asked), uses, answer)
+def _query(answer: Answer, uses: Uses, rows: Callable[[Any], int] | None = None) -> Entry:
+    """rows: the most that a request holds between two slices, if that is known."""
+
+    def handle(service: Service, call: Call, asked: Request) -> None:
+        service._question(answer, call, asked, is_heavy=rows is None or rows(asked) > LIGHT_ROWS_MAX)
+
+    return Entry(handle, uses, answer)
+
+
+def _lookup(find: Callable[[LookupReply], object]) -> Answer:
+    return lambda ledger, at, asked: find(LookupReply(ledger, asked.ids, at.prefix, at.reply_bytes_max))
 
 
 def _in(*fields: str) -> Uses:
@@ -266,19 +303,21 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.operate: Entry(lambda s, *a: s.acts.operate(*a), _NAMED),
     Operations.set_unit: Entry(lambda s, *a: s.acts.set_unit(*a), _ALL),
     Operations.units: _query(lambda ledger, *_: units_in(ledger.settings), _NONE),
-    Operations.lookup_accounts: _query(lambda ledger, _, q: ledger.lookup_accounts(q.ids), lambda asked: asked.ids),
-    Operations.lookup_transfers: _query(lambda ledger, _, q: ledger.queries.lookup_transfers(q.ids), _NONE),
-    Operations.lookup_transactions: _query(
-        lambda ledger, at, q: ledger.queries.lookup_transactions(q.ids, at.prefix), _NONE
-    ),
+    Operations.lookup_accounts: _query(_lookup(LookupReply.accounts), lambda asked: asked.ids, lambda _: 0),
+    Operations.lookup_transfers: _query(_lookup(LookupReply.transfers), _NONE, lambda asked: len(asked.ids)),
+    Operations.lookup_transactions: _query(_lookup(LookupReply.transactions), _NONE),
     Operations.lookup_refusals: _query(
-        lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None), _NONE
+        lambda ledger, at, q: ledger.queries.lookup_refusals(q.ids, at.name if at.prefix else None),
+        _NONE,
+        lambda asked: len(asked.ids),
     ),
     Operations.account_transfers: _query(lambda ledger, _, q: ledger.queries.account_transfers(q.query), _QUERIED),
     Operations.account_balances: _query(lambda ledger, _, q: ledger.queries.account_balances(q.query), _QUERIED),
     Operations.balance_at: _query(lambda ledger, _, q: ledger.queries.balance_at(q.account_id, q.time), _NAMED),
     Operations.query_transfers: _query(lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), _NONE),
-    Operations.list_accounts: _query(lambda ledger, _, q: ledger.queries.list_accounts(q.query), _in("query.prefix")),
+    Operations.list_accounts: _query(
+        lambda ledger, at, q: ledger.queries.list_accounts(q.query, is_limited=bool(at.prefix)), _in("query.prefix")
+    ),
     Operations.changes: Entry(lambda s, *a: s.tails.submit(*a), _NONE, _changes),
     Operations.trial_balance: _query(_trial_balance, _ALL),
     Operations.state_digest: Entry(Service._state_digest, _NONE),
@@ -289,7 +328,7 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.opening: Entry(lambda s, *a: s.openings.opening(*a), _ALL),
     Operations.open_books: Entry(lambda s, *a: s.openings.open_books(*a), _ALL, is_guarded=False),
     Operations.take_over: Entry(lambda s, *a: s.openings.take_over(*a), _ALL, is_guarded=False),
-    Operations.replay: Entry(lambda s, *a: s.after_loss.replay(*a), _ALL),
+    Operations.replay: Entry(lambda s, *a: s.after_loss.replay(*a), _ALL, is_long=True),
     Operations.admit_writes: Entry(lambda s, *a: s.after_loss.admit_writes(*a), _ALL),
     Operations.add_member: Entry(lambda s, *a: s.acts.add_member(*a), _ALL, is_guarded=False),
     Operations.remove_member: Entry(lambda s, *a: s.acts.remove_member(*a), _ALL, is_guarded=False),

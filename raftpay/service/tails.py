@@ -20,6 +20,7 @@ from raftpay.operations import ChangesAfter
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call
+from raftpay.service.shares import Shares
 
 _SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
 
@@ -88,6 +89,7 @@ class Tails:
         self._waiting_max = limits.queue_requests_max
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[Call, tuple[ChangesAfter, asyncio.TimerHandle]] = {}
+        self._shares = Shares()
         # Where they wait.
         self._end = replica.ledger.changes.extent
         replica.machine.on_applied.append(self._look)
@@ -100,11 +102,12 @@ class Tails:
             self._answer(call, asked if asked.read == "local" else replace(asked, read="linearizable"))
         elif not asked.wait_s or asked.after == "end" or not replica.ledger.changes.is_end(position):
             self._answer(call, asked)
-        elif len(self._waiting) >= self._waiting_max:
+        elif not self._shares.has_room(call.caller.name, 1, self._waiting_max):
             call.refuse(OVERLOADED, f"{len(self._waiting)} readers are waiting already (queue_requests_max)")
         else:
             self._look()
             self._end = replica.ledger.changes.extent
+            self._shares.add(call.caller.name, 1)
             self._waiting[call] = asked, self._loop.call_later(asked.wait_s, self._wake, call)
 
     def close(self) -> None:
@@ -121,5 +124,6 @@ class Tails:
 
     def _wake(self, call: Call) -> None:
         asked, timer = self._waiting.pop(call)
+        self._shares.add(call.caller.name, -1)
         timer.cancel()
         self._answer(call, asked)

@@ -1,19 +1,22 @@
 """The requests waiting for a place in the log, and the order in which they go.
 
-If everything fits into the next command, everything goes. Otherwise connections share the space: the one that has been
-given the least goes first (self-clocked fair queueing). Small requests can be taken apart from large ones, for a
-command of their own: then a single payment does not wait for a large batch to be applied. And no connection may take
-more of the queue than it leaves to the others.
+If everything fits into the next command, everything goes. Otherwise callers share the space, and each one's connections
+share its part: the one that has been given the least goes first (self-clocked fair queueing). Small requests can be
+taken apart from large ones, for a command of their own: then a single payment does not wait for a large batch to be
+applied. No connection may take more of the queue than it leaves to the others, and no caller can fill it for another.
 """
 
 from collections import deque
+from collections.abc import Iterator
 from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct
 
+from raftpay.config import KIB
 from raftpay.service.calls import Call, Outlet
 from raftpay.service.requests import CheckedRequest
+from raftpay.service.shares import Shares
 
 _turn_of: Final = attrgetter("turn")
 
@@ -44,23 +47,28 @@ class QueuedWrite(Struct, eq=False):
 
 
 class _Line(Struct, gc=False):
-    """One connection's requests in the queue. turn: of its last request."""
+    """One connection's requests in the queue. name: of its caller. turn: of its last request."""
 
+    name: str
     count: int = 0
     size_bytes: int = 0
     turn: int = 0
 
 
 class WriteQueue:
-    """size_bytes, event_count: of all requests in the queue. size_bytes_max: its capacity.
+    """size_bytes, event_count: of all requests in the queue, by their weight. size_bytes_max: its capacity.
 
-    small_events_max: a request with more events is large.
+    small_events_max: a request with more events is large. held: the connections whose requests are not taken.
     """
 
-    def __init__(self, *, size_bytes_max: int, small_events_max: int) -> None:
+    def __init__(self, *, size_bytes_max: int, small_events_max: int, requests_max: int) -> None:
+        self._requests_max = requests_max
         self._size_bytes_max, self.small_events_max = size_bytes_max, small_events_max
         self._writes: deque[QueuedWrite] = deque()
         self._lines: dict[Outlet, _Line] = {}
+        # How many of them each caller has.
+        self._line_counts: dict[str, int] = {}
+        self.held: set[Outlet] = set()
         # The turn of the last request taken.
         self._turn = 0
         self.size_bytes = self.event_count = 0
@@ -68,42 +76,60 @@ class WriteQueue:
     def __len__(self) -> int:
         return len(self._writes)
 
+    def __iter__(self) -> Iterator[QueuedWrite]:
+        return iter(self._writes)
+
     def has_room(self, call: Call, request: CheckedRequest) -> bool:
         """Whether the connection may add this request. It may take at most half of the queue."""
         line = self._lines.get(call.outlet)
-        own = 0 if line is None else line.size_bytes
-        return own + request.size_bytes <= self._size_bytes_max - self.size_bytes
+        needed = request.size_bytes + (0 if line is None else line.size_bytes)
+        if len(self._writes) < self._requests_max and needed <= self._size_bytes_max - self.size_bytes:
+            return True
+        counts, sizes, name = Shares(), Shares(), call.caller.name
+        for line in self._lines.values():
+            counts.add(line.name, line.count)
+            sizes.add(line.name, line.size_bytes)
+        return counts.has_room(name, 1, self._requests_max) and sizes.has_room(name, needed, self._size_bytes_max)
 
     def add(self, write: QueuedWrite) -> None:
         request, outlet = write.request, write.call.outlet
         write.before, outlet.last_write = outlet.last_write, write.call
         line = self._lines.get(outlet)
         if line is None:
-            line = self._lines[outlet] = _Line()
-        line.turn = write.turn = max(line.turn, self._turn) + request.size_bytes
+            line = self._lines[outlet] = _Line(write.call.caller.name)
+            self._line_counts[line.name] = self._line_counts.get(line.name, 0) + 1
+        cost = max(request.size_bytes, request.heavy_kib * KIB) * self._line_counts[line.name]
+        line.turn = write.turn = max(line.turn, self._turn) + cost
         line.count += 1
         line.size_bytes += request.size_bytes
         self.size_bytes += request.size_bytes
-        self.event_count += request.event_count
+        self.event_count += request.weight
         self._writes.append(write)
+
+    @property
+    def has_due(self) -> bool:
+        """Whether any request is not held."""
+        return bool(self._lines) and not self._lines.keys() <= self.held
 
     @property
     def has_large(self) -> bool:
         small_max = self.small_events_max
-        return self.event_count > small_max and any(write.request.event_count > small_max for write in self._writes)
+        return self.event_count > small_max and any(write.request.weight > small_max for write in self._writes)
 
     def take_batch(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
         """The requests for the next command; at least one. If not all fit, connections with large ones have it for
         themselves: a single small request would leave no room for a full batch.
         """
-        if self.event_count <= events_max and self.size_bytes <= size_bytes_max:
+        if self.event_count <= events_max and self.size_bytes <= size_bytes_max and not self.held:
             return self.take_all()
-        large = {write.call.outlet for write in self._writes if write.request.event_count > self.small_events_max}
-        return self._take(events_max, size_bytes_max, large or set(self._lines), only_small=False)
+        large = {write.call.outlet for write in self._writes if write.request.weight > self.small_events_max}
+        return self._take(
+            events_max, size_bytes_max, large - self.held or self._lines.keys() - self.held, only_small=False
+        )
 
     def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
         """As many as fit of the small requests that are not behind a large one of their connection; perhaps none."""
-        return self._take(events_max, size_bytes_max, set(self._lines), only_small=True)
+        return self._take(events_max, size_bytes_max, self._lines.keys() - self.held, only_small=True)
 
     def _take(self, events: int, size_bytes: int, outlets: set[Outlet], *, only_small: bool) -> list[QueuedWrite]:
         """outlets: whose requests may go. One that is passed over leaves the set, so that its order is kept."""
@@ -111,15 +137,15 @@ class WriteQueue:
         left: deque[QueuedWrite] = deque()
         for write in sorted(self._writes, key=_turn_of):
             request, outlet = write.request, write.call.outlet
-            fits = request.event_count <= events and request.size_bytes <= size_bytes
+            fits = request.weight <= events and request.size_bytes <= size_bytes
             # A large request alone may exceed the first limit, never the second: a message is smaller than an entry.
-            may_go = (fits and request.event_count <= self.small_events_max) if only_small else (fits or not batch)
+            may_go = (fits and request.weight <= self.small_events_max) if only_small else (fits or not batch)
             if outlet not in outlets or not may_go:
                 outlets.discard(outlet)
                 left.append(write)
                 continue
             batch.append(write)
-            events -= request.event_count
+            events -= request.weight
             size_bytes -= request.size_bytes
             self._turn = max(self._turn, write.turn)
             self._leave(write)
@@ -139,6 +165,7 @@ class WriteQueue:
         """Empty the queue."""
         writes, self._writes = list(self._writes), deque()
         self._lines.clear()
+        self._line_counts.clear()
         self.size_bytes = self.event_count = 0
         return writes
 
@@ -152,6 +179,7 @@ class WriteQueue:
         line.count -= 1
         line.size_bytes -= request.size_bytes
         self.size_bytes -= request.size_bytes
-        self.event_count -= request.event_count
+        self.event_count -= request.weight
         if not line.count:
             del self._lines[outlet]
+            self._line_counts[line.name] -= 1

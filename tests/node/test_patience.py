@@ -8,6 +8,7 @@ import pytest
 
 from raftpay.config import LimitsConfig
 from raftpay.fronts.patience import Patience
+from raftpay.service.callers import known_client
 from raftpay.wire.repeats import TOLD_EVERY_S, Repeats
 from raftpay.wire.rpc import encode_request
 from tests.node.cluster import Cluster, run_scenario, until
@@ -19,7 +20,8 @@ LIMITS = LimitsConfig(message_timeout_s=10.0, waiting_bytes_max=1000)
 class Stopped:
     """A connection that is in the middle of something."""
 
-    def __init__(self, unsent_bytes: int = 0) -> None:
+    def __init__(self, unsent_bytes: int = 0, name: str = "shop") -> None:
+        self.caller = known_client(name, "payer")
         self.is_held_back, self.unsent_bytes = False, unsent_bytes
         self.told = ""
 
@@ -70,6 +72,18 @@ def test_half_messages_have_a_budget_together_and_who_stands_still_goes(patience
     patience.forget(clients[1])
     patience.received(clients[2], 600, is_new=False, now_s=5.0)
     assert clients[2].told == ""
+
+
+def test_the_caller_that_holds_most_loses_its_connections(patience: Patience) -> None:
+    uploads, readers = ([Stopped(200, name) for name in ("modest", *["greedy"] * 6)] for _ in range(2))
+
+    for upload, reader in zip(uploads, readers, strict=True):
+        patience.received(upload, 200, is_new=True, now_s=0.0)
+        patience.stopped_taking(reader, 0.0)
+        patience.limit_replies()
+
+    for clients in (uploads, readers):
+        assert [place for place, client in enumerate(clients) if client.told] == [1, 2]
 
 
 def test_answers_must_be_taken_bit_by_bit(patience: Patience) -> None:

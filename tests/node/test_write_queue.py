@@ -13,7 +13,7 @@ FULL = 8190
 
 @pytest.fixture
 def queue() -> WriteQueue:
-    return WriteQueue(size_bytes_max=10_000_000, small_events_max=1000)
+    return WriteQueue(size_bytes_max=10_000_000, small_events_max=1000, requests_max=1000)
 
 
 def put(queue: WriteQueue, outlet: RpcOutlet, events: int, *, number: int = 0, deadline: float = 1.0) -> None:

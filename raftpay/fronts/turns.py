@@ -1,0 +1,44 @@
+"""Shares the event loop among callers. Reading, checking and starting requests takes time, and a caller may have a
+thousand connections. So each caller has a budget for each turn of the loop, after which its connections wait in line.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+# Not counting the request that exceeds it.
+TURN_S: Final = 0.01
+
+
+class Turns:
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._loop = loop
+        # By caller: the time that it has used in this turn, and what continues each of its waiting connections.
+        self._used_s: dict[str, float] = {}
+        self._lines: dict[str, dict[Callable[[], None], None]] = {}
+
+    def charge(self, name: str, begun_s: float) -> None:
+        """The caller has had the loop since then."""
+        if (took_s := self._loop.time() - begun_s) > 0:
+            if not self._used_s:
+                self._loop.call_soon(self._next_turn)
+            self._used_s[name] = self._used_s.get(name, 0.0) + took_s
+
+    def try_go(self, name: str, go_on: Callable[[], None]) -> bool:
+        """Whether the caller has time left. If not, go_on is called when it has."""
+        if self._used_s.get(name, 0.0) < TURN_S:
+            return True
+        self._lines.setdefault(name, {})[go_on] = None
+        return False
+
+    def _next_turn(self) -> None:
+        # What a long request has overdrawn is paid back in turns, which others then have for themselves.
+        self._used_s = {name: used_s - TURN_S for name, used_s in self._used_s.items() if used_s > TURN_S}
+        if self._used_s:
+            self._loop.call_soon(self._next_turn)
+        for name, line in list(self._lines.items()):
+            while line and self._used_s.get(name, 0.0) < TURN_S:
+                del line[go_on := next(iter(line))]
+                go_on()
+            if not line:
+                del self._lines[name]
