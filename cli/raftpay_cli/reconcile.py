@@ -4,18 +4,22 @@ import shlex
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
 from rich.table import Table
 
+from raftpay.client import Client
 from raftpay.errors import ConfigError
+from raftpay.ledger.types import SETTINGS_VERSION, TIME_MAX
 from raftpay.ledger.window import WindowSizes
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
 from raftpay.recovery.comparing import Books, Fate
+from raftpay.recovery.missing import Choices, lost_refusals
 from raftpay.recovery.rebuilding import Rebuilt, rebuilt
 from raftpay.recovery.reconciling import LostFiles, Summary
 from raftpay.recovery.reconciling import reconcile as compare
@@ -29,6 +33,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.foundings import founding_number
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, moment, say, table
+from raftpay_cli.reconcile_apply import Mode, apply
 from raftpay_cli.settings import Settings
 
 _SIZES: Final = WindowSizes()
@@ -79,60 +84,114 @@ _NAMED: Final = 3
     help="An account whose later payments did not depend on the mistakes. Repeatable.",
 )
 @click.option("--no-mistake", is_flag=True, help="The recovery was not meant to undo anything: bring everything back.")
+@click.option("--apply", is_flag=True, help="Show a plan, ask, and bring back what is missing.")
+@click.option("--yes", is_flag=True, help="With --apply: do not ask.")
+@click.option("--dry-run", is_flag=True, help="With --apply: only show the plan.")
+@click.option("--keep-going", is_flag=True, help="With --apply: go on after something that the ledger would refuse.")
+@click.option(
+    "--include",
+    multiple=True,
+    metavar="ID",
+    help="With --apply: bring this back although the plan leaves it to you. Repeatable; 'PREFIX*' names many.",
+)
+@click.option("--skip", multiple=True, metavar="ID", help="With --apply: leave this out. Repeatable; 'PREFIX*' too.")
 @pass_settings
-def reconcile(
-    settings: Settings,
-    olds: tuple[str, ...],
-    identity: Path | None,
-    founding: str | None,
-    new: Path | None,
-    file: Path | None,
-    mistakes: tuple[str, ...],
-    unaffected: tuple[str, ...],
-    no_mistake: bool,
-) -> int:
-    """Compare the ledger before and after a recovery.
+def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields of _Asked
+    """List what a recovery has lost, and bring it back.
 
-    Changes neither of them. Exits with 1 if anything is missing or differs.
+    Compares the ledger before and after the recovery. Exits with 1 if anything is still missing or differs.
 
-    After a restore to an earlier point, nothing is written for `raftpay pay` until you name the mistakes. They are then
-    left out, and so is every payment that may have depended on them.
+    Only --apply changes the new ledger. It makes again what is missing, in the old order, under the old ids and makers,
+    and stops before anything that would be refused. It is safe to interrupt and repeat. It requires an open ledger, and
+    a certificate of all roles.
+
+    After a restore to an earlier point, nothing comes back until you name the mistakes. They are then left out, and so
+    is every payment that may have depended on them.
 
     \b
-    raftpay reconcile --old /mnt/n2-old --old /mnt/n3-old --csv lost.csv
-    raftpay reconcile --old file:///mnt/backup/raftpay --mistake wire-17 --csv lost.csv
+    raftpay reconcile --old /mnt/n2-old --old /mnt/n3-old --apply
+    raftpay reconcile --old file:///mnt/backup/raftpay --mistake wire-17 --apply
     """
-    if no_mistake and mistakes:
-        raise click.UsageError("--mistake and --no-mistake exclude each other")
-    if unaffected and not mistakes:
-        raise click.UsageError("--unaffected limits the effect of --mistake: name the mistakes too")
+    asked = _Asked(**options)
     with ExitStack() as opened:
-        files = None if file is None else opened.enter_context(LostFiles(file))
-        now = _running(settings, opened) if new is None else _stopped(new, opened)
-        founding_id = now.origin_id if founding is None else founding_number(founding)
-        read = opened.enter_context(_books(olds, identity, now.cluster_id, founding_id or None))
+        files = None if asked.file is None else opened.enter_context(LostFiles(asked.file))
+        now = _running(settings, opened) if asked.new is None else _stopped(asked.new, opened)
+        read = opened.enter_context(_books(asked, now))
         old = read.replica.ledger
         if now.cluster_id != read.cluster_id:
             raise ConfigError(
                 f"the old ledger belongs to cluster {read.cluster_id}, the new one to {now.cluster_id}. Nothing was "
                 "compared: every payment of one would seem to be missing from the other"
             )
-        suspicion = _suspicion(now, read, is_backup="://" in olds[0])
-        undoing = _undoing(now, mistakes, unaffected, is_suspect=bool(suspicion) and not no_mistake)
-        say(f"Comparing the ledgers up to {moment(old.time)}")
-        found = compare(
-            old, now.books, certain_until=read.complete_until, now_ns=time.time_ns(), files=files, undoing=undoing
+        suspicion = _suspicion(now, read, is_backup="://" in asked.olds[0])
+        undo = partial(
+            _undoing, now, asked.mistakes, asked.unaffected, is_suspect=bool(suspicion) and not asked.no_mistake
         )
+        undoing, now_ns = undo(), time.time_ns()
+        is_unnamed = undoing is not None and not undoing.is_named
+        if asked.apply and is_unnamed:
+            raise ConfigError(f"nothing was changed. {' '.join(_name_the_mistakes(suspicion, None))}")
+        say(f"Comparing the ledgers up to {moment(old.time)}")
+        if asked.apply and isinstance(now.books, Client):
+            until = TIME_MAX if read.is_of_majority else read.complete_until
+            choices = Choices(certain_until=until, now_ns=now_ns, undoing=undo, include=asked.include, skip=asked.skip)
+            return apply(settings, read.replica, now.books, choices, Mode(asked.yes, asked.dry_run, asked.keep_going))
+        found = compare(old, now.books, certain_until=read.complete_until, now_ns=now_ns, files=files, undoing=undoing)
+        refusals = [] if is_unnamed else [*_about_refusals(asked, read, now.books, _cluster_options(settings))]
     code = ExitCode.OK if found.is_good else ExitCode.REFUSED
-    if file is not None:
+    if files is not None:
         settings.settle("The ledgers were compared, and the files are written.", code)
     emit(_value(found), is_json=settings.is_json, table=lambda: _tables(found))
-    is_unnamed = undoing is not None and not undoing.is_named and not found.is_good
-    for advice in (
-        _name_the_mistakes(suspicion, files) if is_unnamed else _advice(found, files, _cluster_options(settings))
-    ):
-        say(advice)
+    advice = _name_the_mistakes(suspicion, files) if is_unnamed else _advice(files, _cluster_options(settings))
+    for line in (*refusals, *(() if found.is_good else advice)):
+        say(line)
     return code
+
+
+@dataclass(frozen=True, slots=True)
+class _Asked:
+    """The options. Raises UsageError if they do not go together."""
+
+    olds: tuple[str, ...]
+    identity: Path | None
+    founding: str | None
+    new: Path | None
+    file: Path | None
+    mistakes: tuple[str, ...]
+    unaffected: tuple[str, ...]
+    no_mistake: bool
+    apply: bool
+    yes: bool
+    dry_run: bool
+    keep_going: bool
+    include: tuple[str, ...]
+    skip: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        if self.no_mistake and self.mistakes:
+            raise click.UsageError("--mistake and --no-mistake exclude each other")
+        if self.unaffected and not self.mistakes:
+            raise click.UsageError("--unaffected limits the effect of --mistake: name the mistakes too")
+        if self.apply and (self.new or self.file):
+            raise click.UsageError(
+                "--apply works on the running cluster, and writes no file: leave out --new and --csv"
+            )
+        if not self.apply and any((self.yes, self.dry_run, self.keep_going, self.include, self.skip)):
+            raise click.UsageError("--yes, --dry-run, --keep-going, --include and --skip need --apply")
+
+
+def _about_refusals(asked: _Asked, old: Rebuilt, new: Books, options: Sequence[str]) -> Iterator[str]:
+    """No file can bring them back."""
+    if not isinstance(new, Client) or new.status().command_version < SETTINGS_VERSION:
+        return
+    if count := sum(1 for _ in lost_refusals(old.replica.ledger, old.replica.archive, new)):
+        yield f"Refused ids are missing ({count:,}): a repeat would be paid after all. --apply brings them back."
+        named = [("--identity", asked.identity), ("--founding", asked.founding)]
+        named += [*(("--old", one) for one in asked.olds), *(("--mistake", one) for one in asked.mistakes)]
+        words = [f"{option}={value}" for option, value in named if value] + ["--no-mistake"] * asked.no_mistake
+        if asked.file is not None:
+            yield "For these alone, as soon as the ledger is open:"
+            yield f"  {shlex.join(['raftpay', 'reconcile', *words, '--apply', '--yes', '--skip=*', *options])}"
 
 
 class _Recovered(NamedTuple):
@@ -191,22 +250,23 @@ def _name_the_mistakes(suspicion: str, files: LostFiles | None) -> Iterator[str]
     if files is not None and files.decisions.count:
         yield f"{files.decisions.path} lists it. No payment file was written."
     yield (
-        "To bring back the rest, run this again with a new --csv FILE and --mistake ID for each transfer that is to "
-        "stay undone ('PREFIX*' names many). If nothing was to be undone, use --no-mistake instead."
+        "To bring back the rest, run this again with --apply or a new --csv FILE, and --mistake ID for each transfer "
+        "that is to stay undone ('PREFIX*' names many). If nothing was to be undone, use --no-mistake instead."
     )
 
 
 @contextmanager
-def _books(olds: Sequence[str], identity: Path | None, cluster_id: str, founding_id: int | None) -> Iterator[Rebuilt]:
-    """The old ones. founding_id: which of those in a place of backups; the new books may be there too."""
+def _books(asked: _Asked, now: _Recovered) -> Iterator[Rebuilt]:
+    """The old ones. A backup target may have the new books too."""
+    olds, founding_id = asked.olds, now.origin_id if asked.founding is None else founding_number(asked.founding)
     if not any("://" in old for old in olds):
         with surviving_books(survey([Path(old) for old in olds]), _SIZES) as books:
             yield books
         return
     if len(olds) > 1:
         raise ConfigError(f"--old takes data directories, or one backup target: found {', '.join(olds)}")
-    backups = open_backups(olds[0], identity)
-    history = backups.history(cluster_id, founding_id)
+    backups = open_backups(olds[0], asked.identity)
+    history = backups.history(now.cluster_id, founding_id or None)
     if history.cut_off:
         say(f"Payments may be lost that are not listed here: {history.cut_off}")
     with rebuilt(backups, history.recipe(history.end), None, _SIZES) as books:
@@ -245,10 +305,9 @@ def _cluster_options(settings: Settings) -> list[str]:
     return [*(word for option, path in given if path is not None for word in (option, str(path))), *addresses]
 
 
-def _advice(found: Summary, files: LostFiles | None, options: Sequence[str]) -> Iterator[str]:
+def _advice(files: LostFiles | None, options: Sequence[str]) -> Iterator[str]:
     if files is None:
-        if not found.is_good:
-            yield "To bring back what is missing, run this again with --csv FILE."
+        yield "To bring back what is missing, run this again with --apply, or with --csv FILE for files."
         return
     commands = [
         shlex.join(["raftpay", *words, str(written.path), *written.options, *options])

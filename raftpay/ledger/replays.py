@@ -39,6 +39,7 @@ from raftpay.ledger.types import (
     CreateTransfers,
     Operate,
     Replay,
+    SetSetting,
     SpendId,
     Step,
     Transaction,
@@ -91,7 +92,14 @@ def _is_well_formed(step: Step) -> bool:
         return len(asked.events) == 1 and all(is_id(one.id) and is_id(one.reverses or one.id) for one in asked.events)
     if isinstance(asked, SpendId):
         return is_id(asked.id) and asked.result <= _R.CONDITION_NOT_MET and asked.place <= LEGS_MAX
+    if isinstance(asked, Act) and isinstance(asked.change, SetSetting) and not _is_unit(asked.change):
+        return False
     return not isinstance(asked, Act) or (" " in asked.what and len(asked.what) <= _ACT_LENGTH_MAX)
+
+
+def _is_unit(change: SetSetting) -> bool:
+    """The only settings that come back. The others describe the old cluster."""
+    return change.key.startswith("unit/") and change.value.isdigit() and len(change.value) <= 2
 
 
 class _Replayer:
@@ -184,6 +192,10 @@ class _Transfers(TransferCreator):
     def _regresses(self, event: Transfer) -> bool:
         """One that is dated now may share its time with an expiry."""
         return False
+
+    def _discreet(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
+        """It is the operator who is told, not the maker."""
+        return result
 
     def _without_hold(self, event: Transfer, time: int) -> CreateTransferResult:
         plain, hold = replace(event, flags=event.flags & ~(POST | VOID), target_id=""), self._target(event)

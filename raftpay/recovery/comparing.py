@@ -20,9 +20,6 @@ from raftpay.ledger import (
     QUERY_LIMIT_MAX,
     AccountRecord,
     AccountsQuery,
-    Command,
-    CreateTransferResult,
-    CreateTransfers,
     Ledger,
     Page,
     Transaction,
@@ -33,11 +30,11 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.permissions import prefix_of
+from raftpay.ledger.slices import at_once
 from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
 from raftpay.payments.export import has_line
 from raftpay.payments.ids import RETRIED, next_id
 from raftpay.payments.register import FILES, is_run, is_same_run, run_name, run_record
-from raftpay.payments.teller import question
 
 # Records that `raftpay pay` writes once every payment of a file is there. Restored too early, they would hide those
 # that are still missing.
@@ -231,10 +228,9 @@ class Comparison:
                 yield Finding(Fate.OTHERWISE, None, now, why)
 
     def _were_refused(self, ids: Sequence[str]) -> list[bool]:
-        """Whether the old books had refused them. Changes nothing but their time."""
-        questions = CreateTransfers([question(id_) for id_ in ids])
-        (answer,) = self._old.apply(Command(self._old.time + 1, [questions]))
-        return [result == CreateTransferResult.ID_ALREADY_FAILED for result in answer.results]
+        """Whether the old books had refused them."""
+        refused = at_once(self._old.queries.failed_among(ids))
+        return [id_ in refused for id_ in ids]
 
     def made_before(self, records: Sequence[TransferRecord]) -> Iterator[Finding]:
         found = self._find(record.id for record in records)

@@ -131,6 +131,15 @@ class Choices:
         return bool(found)
 
 
+def all_missing(old: Ledger, archive: Archive | None, new: LiveBooks, choices: Choices) -> Iterator[Item]:
+    """A plan. Raises ConfigError at its end if a mistake was named that is not in it.
+
+    old: nothing else uses it. archive: has its sealed rows, if it has dropped any.
+    """
+    yield from lost_refusals(old, archive, new)
+    yield from _Planner(old, new, choices).items()
+
+
 def lost_refusals(old: Ledger, archive: Archive | None, new: LiveBooks) -> Iterator[Item]:
     """The ids that the old ledger had refused, and that are unused in the new one."""
     row = at_once(old.changes.before(max(0, shared_until(old, new) - 1))).row
@@ -156,7 +165,7 @@ def _refused_since(old: Ledger, archive: Archive | None, row: int) -> Iterator[t
         yield from zip(rows.failed, rows.refusals, strict=True)
 
 
-class Planner(Comparison):
+class _Planner(Comparison):
     """Makes one plan. Its items may be sent while it goes on.
 
     _absent: the verdicts on the transfers, and on ("account", id), that do not come back.
@@ -171,7 +180,6 @@ class Planner(Comparison):
         self._absent: dict[str | tuple[str, str], Verdict] = {}
 
     def items(self) -> Iterator[Item]:
-        """Raises ConfigError at the end if a mistake was named that is not among them."""
         for records in pages(self._new.query_transfers, TransferQuery(time_from=self._since, limit=QUERY_LIMIT_MAX)):
             for found in self.made_since(records):
                 yield self._settled(Item("transfers", [found.record.id], None, Verdict.LEFT, found.why, [found.record]))
@@ -182,7 +190,7 @@ class Planner(Comparison):
             self._undoing.check_all_seen()
 
     def _settled(self, item: Item) -> Item:
-        if item.verdict is not Verdict.OMITTED and self._choices.is_among(self._choices.skip, item.ids):
+        if self._choices.is_among(self._choices.skip, item.ids) and item.verdict is not Verdict.OMITTED:
             item = item.but(Verdict.OMITTED, "You named it with --skip")
         if item.verdict is not Verdict.BRING:
             self._absent.update((record.id, item.verdict) for record in item.records)
@@ -248,11 +256,13 @@ class Planner(Comparison):
             yield Item(kind, ids[-1:], item.step, what=act)
         elif self._is_mistake(name):
             yield item.but(Verdict.OMITTED, _MISTAKE)
+        elif isinstance(change, SetSetting):
+            yield item  # With other decimals now, the ledger stops here: later amounts would mean something else.
         elif event.time < max(times, default=0):
             yield item.but(Verdict.OMITTED, "It was changed again in the new ledger, and that stands")
         elif verdict := self._absent.get(("account", event.account_id)):
             yield item.but(verdict, f"It needs the account {name}")
-        elif self._undoing is None or _is_harmless(change) or self._choices.is_among(self._choices.include, ids):
+        elif self._undoing is None or _is_revocation(change) or self._choices.is_among(self._choices.include, ids):
             yield item
         else:
             yield item.but(Verdict.LEFT, _SUSPECT)
@@ -352,9 +362,12 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
 
 
 def _units(events: Iterable[Change]) -> Iterator[list[Change]]:
-    """Chains, transactions, and changes with the acts that record them. Expiries follow by themselves."""
+    """Chains, transactions, and changes with the acts that record them.
+
+    Expiries and the ledger's own accounts, which have a space in their ids, follow by themselves.
+    """
     unit: list[Change] = []
-    for event in (event for event in events if event.kind != "hold.expired"):
+    for event in (event for event in events if event.kind != "hold.expired" and " " not in event.account_id):
         if (
             unit
             and not unit[-1].is_linked
@@ -395,9 +408,8 @@ def _is_in_force(event: Change, now: AccountRecord) -> bool:
     return now.status == "frozen" if event.kind == "account.frozen" else now.overdraft_limit == event.overdraft_limit
 
 
-def _is_harmless(change: _Effect) -> bool:
-    """A revocation, or the decimals without which amounts are misread."""
-    return isinstance(change, SetSetting) or (isinstance(change, Access) and not change.role)
+def _is_revocation(change: _Effect) -> bool:
+    return isinstance(change, Access) and not change.role
 
 
 def _identity(account: AccountRecord) -> object:

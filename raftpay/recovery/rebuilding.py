@@ -39,6 +39,7 @@ class Rebuilt:
     complete_until: ledger time; nothing that was acknowledged up to then is missing.
     members: the last configuration in the backup, encoded; b"" if unknown.
     committed_end: after the last event that is known to be committed, if there may be others.
+    is_of_majority: its log is the best of a majority, so nobody can have been told that an entry in it failed.
     """
 
     cluster_id: str
@@ -49,6 +50,7 @@ class Rebuilt:
     replica: Replica
     members: bytes = b""
     committed_end: Position | None = None
+    is_of_majority: bool = False
 
 
 @contextmanager

@@ -10,7 +10,7 @@ import os
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
 from typing import Final, Self, TextIO
@@ -18,7 +18,17 @@ from typing import Final, Self, TextIO
 from raftpay import money
 from raftpay.app.json_lines import Event, line_of
 from raftpay.errors import ConfigError, StorageError
-from raftpay.ledger import ACTS, Account, AccountFlag, AccountRecord, Ledger, Transaction, TransferFlag, TransferRecord
+from raftpay.ledger import (
+    ACTS,
+    Account,
+    AccountFlag,
+    AccountRecord,
+    Condition,
+    Ledger,
+    Transaction,
+    TransferFlag,
+    TransferRecord,
+)
 from raftpay.ledger.metadata import text_of
 from raftpay.payments import csv_out, moment
 from raftpay.payments.export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
@@ -51,6 +61,11 @@ _OPTIONS: Final = (
     TransferFlag.CLOSING_DEBIT,
     TransferFlag.CLOSING_CREDIT,
 )
+_EXACT: Final = sum(_OPTIONS) - TransferFlag.PENDING
+_LIMITS: Final = {
+    "debit": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,
+    "credit": AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS,
+}
 
 
 @dataclass(slots=True)
@@ -106,7 +121,7 @@ def reconcile(
     undoing: None if everything was lost by accident. Other arguments as for `compare_transfers`.
     Raises ConfigError if a mistake was named that is not among the differences.
     """
-    summary = Summary()
+    summary, order = Summary(), _Order(old)
     for account in compare_accounts(old, new):
         if undoing is not None and undoing.is_mistake(account.then.id):
             continue
@@ -120,22 +135,21 @@ def reconcile(
     for (transaction_id, _), group in groupby(findings, _unit_of):
         legs = list(group)
         legs = legs if undoing is None else undoing.revise_all(legs)
-        legs = as_a_whole(legs) if transaction_id else legs
+        (whole,) = old.lookup_transactions([transaction_id]) if transaction_id else (None,)
+        legs = order.revise(legs, []) if whole is None else order.revise(as_a_whole(legs), whole.conditions)
         for found in legs:
             record = found.record
             summary.transfers[found.fate].add(record.id, record.currency, record.amount)
             if found.hold is not None:
                 summary.open_holds.add(found.hold.id, found.hold.currency, found.hold.amount)
-        if files is not None and transaction_id:
-            (whole,) = old.lookup_transactions([transaction_id])
-            assert whole is not None, "its legs are in the old ledger"
+        if files is not None and whole is not None:
             files.add_transaction(transaction_as_sent(whole), legs)
         elif files is not None:
             files.add_transfer(legs[0])
     if undoing is not None:
         undoing.check_all_seen()
     if files is not None:
-        files.add_freezes()
+        files.add_restrictions()
     return summary
 
 
@@ -144,6 +158,50 @@ def _unit_of(found: Finding) -> tuple[str, object]:
     if found.then is not None and found.then.transaction_id:
         return found.then.transaction_id, None
     return "", (found.record.id, found.then is None)
+
+
+class _Order:
+    """The files are paid before the decisions. So a payment becomes a decision too, if an earlier one may be what it
+    needs, or may need what it takes: a refusal would spend an id.
+
+    _waits: by account and side, the last decision that such payments must follow, and whether all so far have commands.
+    """
+
+    def __init__(self, old: Ledger) -> None:
+        self._old = old
+        self._waits: dict[tuple[str, str], tuple[str, bool]] = {}
+
+    def revise(self, legs: list[Finding], conditions: Sequence[Condition]) -> list[Finding]:
+        """legs: a single transfer, or all of a transaction."""
+        fate, records = legs[0].fate, [leg.record for leg in legs]
+        # undoing.py follows the money of what it withholds, and the operator can overrule it.
+        if fate not in (Fate.LOST, Fate.DECIDE) or (legs[0].is_withheld and legs[0].why not in NOT_AS_BEFORE):
+            return legs
+        sides = [side for one in records for side in ((one.debit_account, "debit"), (one.credit_account, "credit"))]
+        # These depend on the exact balance, whatever the account's limits.
+        exact = [one.account_id for one in conditions]
+        exact += [name for one in records if one.flags & _EXACT for name in (one.debit_account, one.credit_account)]
+        earlier = [self._waits[key] for key in (*sides, *((name, "any") for name in exact)) if key in self._waits]
+        if earlier:
+            first, is_safe = min(earlier, key=lambda wait: wait[1])
+            why = f"It must come after {first}" + ("" if is_safe else ": reconcile again when that is back")
+            legs = [
+                replace(leg, fate=Fate.DECIDE, why=leg.why or why, is_withheld=leg.is_withheld or not is_safe)
+                for leg in legs
+            ]
+        if legs[0].fate is Fate.DECIDE:
+            has_command = not legs[0].is_withheld and legs[0].why not in NOT_AS_BEFORE
+            for key in self._guarded([*(name for name, _ in sides), *exact], exact):
+                if self._waits.get(key, ("", True))[1]:
+                    self._waits[key] = records[0].id, has_command
+        return legs
+
+    def _guarded(self, ids: Sequence[str], exact: Sequence[str]) -> Iterator[tuple[str, str]]:
+        for account in filter(None, self._old.lookup_accounts(ids)):
+            yield account.id, "any"
+            yield from (
+                (account.id, side) for side, flag in _LIMITS.items() if account.flags & flag or account.id in exact
+            )
 
 
 class LostFiles:
@@ -162,8 +220,8 @@ class LostFiles:
         self._in_rest: set[str] = set()
         # How many of the first decisions are about accounts; payments may depend on them.
         self.of_accounts = 0
-        # Accounts to freeze again.
-        self._freezes: list[str] = []
+        # Freezes and lower limits: why, the command, and the account.
+        self._restrictions: list[tuple[str, list[str], str]] = []
 
     def __enter__(self) -> Self:
         return self
@@ -183,10 +241,13 @@ class LostFiles:
             self._open(then)
         elif now.overdraft_limit != then.overdraft_limit:
             limit = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
-            self._decide("It had another overdraft limit", limit, then.id)
+            if then.overdraft_limit > now.overdraft_limit:
+                self._decide("It had another overdraft limit", limit, then.id)
+            else:
+                self._restrictions.append(("It had another overdraft limit", limit, then.id))
         status = "open" if now is None else now.status
         if (then.status, status) == ("frozen", "open"):
-            self._freezes.append(then.id)
+            self._restrictions.append(("It was frozen", ["account", "freeze", then.id], then.id))
         elif now is not None and then.status != status:
             act = ["account", "unfreeze", then.id] if (then.status, status) == ("open", "frozen") else []
             self._decide(f"It was {then.status}, and is {status} now", act, then.id)
@@ -220,9 +281,8 @@ class LostFiles:
     def add_transaction(self, event: Transaction, legs: Sequence[Finding]) -> None:
         """legs: from `as_a_whole`."""
         if legs[0].fate is Fate.LOST:
-            self._add_to_rest(
-                event, [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
-            )
+            used = [name for leg in legs for name in (leg.record.debit_account, leg.record.credit_account)]
+            self._add_to_rest(event, [*used, *(one.account_id for one in event.conditions)])
             return
         # The command is on the line of the first leg.
         words = ["transaction", "load", "--line", line_of(event)]
@@ -248,10 +308,10 @@ class LostFiles:
         elif found.fate is Fate.OTHERWISE:
             self._decide(found.why or "Its id stands for another transfer now", [], record.id, record)
 
-    def add_freezes(self) -> None:
-        """Call this last: a frozen account takes no payments."""
-        for account_id in self._freezes:
-            self._decide("It was frozen", ["account", "freeze", account_id], account_id)
+    def add_restrictions(self) -> None:
+        """Call this last: payments that were made before them would be refused."""
+        for restriction in self._restrictions:
+            self._decide(*restriction)
 
     def _decide(self, why: str, words: Sequence[str], id_: str, record: TransferRecord | None = None) -> None:
         about = ["", "", "", "", ""]

@@ -170,6 +170,7 @@ def surviving_books(found: Survey, sizes: WindowSizes) -> Iterator[Rebuilt]:
             complete_until,
             replica,
             committed_end=end,
+            is_of_majority=found.has_majority,
         )
     finally:
         replica.close()

@@ -1,0 +1,120 @@
+"""`raftpay reconcile --apply`: shows the plan, carries it out, and says what is left."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from rich.table import Table
+
+from raftpay.client import Client
+from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.recovery.missing import Choices, Item, all_missing
+from raftpay.recovery.replaying import Plan, bring_back, summed_up
+from raftpay.replica.replica import Replica
+from raftpay_cli.amounts import show
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, is_wanted, say, table
+from raftpay_cli.settings import Settings
+
+# JSON has all of them.
+_SHOWN: Final = 20
+_FIRST_LENGTH_MAX: Final = 48
+_AGAIN: Final = "Some of it may have come back. Run the same command again: it brings back the rest"
+
+
+class Mode(NamedTuple):
+    yes: bool
+    dry_run: bool
+    keep_going: bool
+
+
+def apply(settings: Settings, old: Replica, client: Client, choices: Choices, mode: Mode) -> int:
+    status, make = client.status(), partial(all_missing, old.ledger, old.archive, client, choices)
+    if old.machine.epoch.is_copy and not status.epoch.is_copy:
+        raise ConfigError("--old names a test copy, whose payments were not real. Nothing was changed")
+    plan = rest = summed_up(make(), with_ids=settings.is_json)
+    if unknown := set(choices.skip) - choices.matched - {"*"}:
+        raise ConfigError(f"--skip {', '.join(sorted(unknown))} matches nothing that is missing. Nothing was changed")
+    if not settings.is_json:
+        emit(None, is_json=False, table=lambda: _tables(plan))
+    refused: list[Item] = []
+    if plan.count and not mode.dry_run:
+        if not status.epoch.is_open and not client.opening().epoch.is_open:
+            raise Rejected("the ledger is not open: run `raftpay open`, and then this again. Nothing was changed")
+        if not mode.yes and not is_wanted(f"Bring back these {plan.count:,}?"):
+            say("Nothing was changed.")
+            return ExitCode.NOT_COMMITTED
+        try:
+            refused = bring_back(make, client, planned_at=status.ledger_time, keeps_going=mode.keep_going)
+            rest = summed_up(make(), with_ids=settings.is_json)
+        except (NotCommitted, OutcomeUnknown) as error:
+            raise OutcomeUnknown(error.args[0], _AGAIN) from error
+        except KeyboardInterrupt:
+            say(f"{_AGAIN}.")
+            raise
+    code = ExitCode.REFUSED if rest.count or rest.left else ExitCode.OK
+    told = "Nothing was changed." if rest is plan else f"Brought back {plan.count - rest.count:,} of {plan.count:,}."
+    settings.settle(told, code)
+    emit(_value(plan, rest, refused), is_json=settings.is_json, table=lambda: [*_listed("refused", refused), told])
+    for line in _advice(rest, refused, mode, is_admitted=bool(status.epoch.is_admitted)):
+        say(line)
+    return code
+
+
+def _value(plan: Plan, rest: Plan, refused: Sequence[Item]) -> dict[str, Any]:  # Any: what json carries
+    waiting = set(rest.ids)
+    return {
+        "is_good": not (rest.count or rest.left),
+        "plan": {kind.replace(" ", "_"): asdict(tally) for kind, tally in plan.kinds.items()},
+        "brought_back": [id_ for id_ in plan.ids if id_ not in waiting],
+        "waiting": rest.ids,
+        **{
+            key: [{"id": id_, "what": _about(item), "why": item.why} for item in items for id_ in item.ids]
+            for key, items in (("left", [*refused, *rest.left]), ("omitted", rest.omitted))
+        },
+    }
+
+
+def _tables(plan: Plan) -> Iterator[Table | str]:
+    shown = table("to bring back", "number", "amount", "first", right=["number", "amount"])
+    for kind, tally in plan.kinds.items():
+        amounts = "\n".join(show(amount, currency) for currency, amount in tally.amounts.items() if amount)
+        first = ", ".join(tally.first[:3])
+        shown.add_row(kind, f"{tally.count:,}", amounts, first if len(first) <= _FIRST_LENGTH_MAX else tally.first[0])
+    yield shown if plan.count else "There is nothing to bring back."
+    yield from _listed("stays out", plan.omitted)
+    yield from _listed("left to you", plan.left)
+
+
+def _listed(title: str, items: Sequence[Item]) -> Iterator[Table | str]:
+    if items:
+        shown = table(title, "what", "why", whole=[title])
+        for item in items[:_SHOWN]:
+            shown.add_row(item.ids[0], _about(item), item.why)
+        yield shown
+    if len(items) > _SHOWN:
+        yield f"and {len(items) - _SHOWN:,} more: see --json"
+
+
+def _about(item: Item) -> str:
+    if not item.records:
+        return item.what or "a new account"
+    first, more = item.records[0], f", and {len(item.records) - 1:,} more" if item.records[1:] else ""
+    return f"{show(first.amount, first.currency)} from {first.debit_account} to {first.credit_account}{more}"
+
+
+def _advice(rest: Plan, refused: Sequence[Item], mode: Mode, *, is_admitted: bool) -> Iterator[str]:
+    if refused:
+        yield "No id was spent. Remove the cause and run this again, or leave it out with --skip ID."
+        if not mode.keep_going:
+            yield "Nothing after it was tried. To bring back all that the ledger accepts, add --keep-going."
+    elif rest.count:
+        yield f"To bring back the {rest.count:,} that are missing, run this again{' without --dry-run' * mode.dry_run}."
+    if rest.left:
+        yield f"Decide on the {len(rest.left):,} left to you, and run this again with --include ID or --skip ID."
+    if not (rest.count or rest.left):
+        but = f", except the {len(rest.omitted):,} that stay out" if rest.omitted else ""
+        yield f"The new ledger has everything that the old one had{but}."
+        if not is_admitted:
+            yield "When nothing else is to come back, let the gateways take writes: `raftpay admit`."

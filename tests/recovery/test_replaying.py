@@ -1,0 +1,329 @@
+"""`reconcile --apply` on two ledgers with a common past."""
+
+from contextlib import suppress
+from functools import partial
+from random import Random
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from raftpay.errors import OutcomeUnknown
+from raftpay.ledger import (
+    TIME_MAX,
+    Access,
+    Account,
+    AccountFlag,
+    AccountsQuery,
+    Act,
+    Command,
+    Condition,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Ledger,
+    Operate,
+    OperatorAction,
+    SetSetting,
+    Transaction,
+    Transfer,
+    TransferFlag,
+    TransferQuery,
+    UpdateAccount,
+)
+from raftpay.ledger.logged import read_command
+from raftpay.ledger.replays import AHEAD, MALFORMED
+from raftpay.ledger.slices import at_once
+from raftpay.ledger.types import Replay, SpendId, Step
+from raftpay.ledger.window import WindowSizes
+from raftpay.payments.register import CURRENCY, FILES, RUNS, note
+from raftpay.recovery import missing, replaying
+from raftpay.recovery.missing import Choices, all_missing, events_since
+from raftpay.recovery.reconciling import reconcile
+from raftpay.recovery.replaying import bring_back, summed_up
+from raftpay.recovery.undoing import Undoing
+from tests.ledger.random_commands import SECOND, CommandMaker
+from tests.ledger.sealed_in_memory import SealedInMemory
+
+SIZES = WindowSizes(3, 7)
+
+
+class Live:
+    """A ledger with the methods of a client. It seals all that it can. dice: lose requests and replies, and repeat."""
+
+    def __init__(self, dice=None):
+        self.sealed, self.dice = SealedInMemory(), dice
+        self.ledger = Ledger(self.sealed, sizes=SIZES)
+
+    def __getattr__(self, name):
+        return getattr(self.ledger, name)
+
+    def apply(self, command, **how):
+        answers = self.ledger.apply(read_command(b"\5" + msgspec.msgpack.encode(command)), **how)
+        for segment in self.ledger.segments():
+            self.sealed.seal(segment.rows())
+            self.ledger.drop_before(segment.number + 1)
+        return answers
+
+    def lookup_refusals(self, ids):
+        return at_once(self.ledger.queries.lookup_refusals(ids, None))
+
+    def changes(self, after, *, follow):
+        return events_since(self.ledger, 0 if after == "start" else int(after[1:]))
+
+    def replay(self, steps, *, planned_at):
+        luck = self.dice.random() if self.dice else 1
+        for _ in range(0 if luck < 0.05 else 2 if luck < 0.1 else 1):
+            (answer,) = send(self, Replay(steps, planned_at, "operator"))
+        if luck < 0.05 or 0.1 <= luck < 0.15:
+            raise OutcomeUnknown("interrupted")
+        return answer.timestamp, bytes(answer.results)
+
+
+def send(ledger, *requests, after=1):
+    asked = [CreateTransfers([one], "app") if isinstance(one, Transfer) else one for one in requests]
+    return ledger.apply(Command(ledger.time + after, asked))
+
+
+def applied(old, new, *, keeps_going=False, **choices):
+    """What was refused, and the plan afterwards."""
+    plan = partial(all_missing, old, None, new, Choices(**{"certain_until": TIME_MAX, "now_ns": new.time, **choices}))
+    refused = bring_back(plan, new, planned_at=new.time, keeps_going=keeps_going)
+    return refused, summed_up(plan(), with_ids=True)
+
+
+def cut_history(seed):
+    """The old ledger, the new one with its first commands, and all ids that were sent."""
+    dice, maker = Random(seed), CommandMaker(has_long_batches=False)
+    old, new, cut, command = Ledger(sizes=SIZES), Live(dice), dice.randrange(60), maker.first_command()
+    for number in range(60):
+        named = (by_somebody(one, dice) if isinstance(one, Operate) else one for one in command.requests)
+        command = Command(command.time, [replace(one, by=one.by or "cy") for one in named])
+        for ledger in (old, new) if number < cut else (old,):
+            ledger.apply(command)
+        maker.time, maker.next_expiry = old.time, old.next_expiry
+        maker.created = old.query_transfers(TransferQuery(limit=2000)).items
+        maker.pending = [one for one in maker.created if one.pending_status == "pending"]
+        command = maker.command(dice)
+    # In the outage, holds expire.
+    reopened = old.time + dice.choice((1, SECOND, 60 * SECOND))
+    for ledger in (old, new):
+        ledger.apply(Command(reopened, []))
+    return old, new, [*maker.sent, *(one.id for one in maker.wholes)]
+
+
+def by_somebody(change, dice):
+    return dice.choice((change, Act("eve", f"{change.action.name.lower()} {change.account_id}", change)))
+
+
+def story(ledger, lapsed):
+    """All events but expiries, without the times that a replay cannot keep. lapsed: holds that the outage has ended."""
+    for event in events_since(ledger, 0):
+        if event.kind == "hold.expired" or event.act.startswith("reconcile") or " " in event.account_id:
+            continue
+        if (one := event.transfer) and one.target_id in lapsed:
+            amount = 0 if one.flags & TransferFlag.VOID_PENDING else one.amount
+            flags = one.flags & ~int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
+            yield replace(one, flags=flags, target_id="", amount=amount, timestamp=0)
+        elif one:
+            yield replace(one, timestamp=0)
+        elif event.account:
+            yield replace(event.account, created_at=0)
+        elif event.transaction:
+            yield replace(event.transaction, legs=[leg.id for leg in event.transaction.legs], timestamp=0, balances={})
+        else:
+            yield replace(event, sequence=0, cursor="")
+
+
+def accounts(ledger):
+    found = ledger.list_accounts(AccountsQuery(limit=1000)).items
+    return [replace(one, created_at=0) for one in found if " " not in one.id]
+
+
+def holds(ledger):
+    ids = [event.transfer.id for event in events_since(ledger, 0) if event.kind == "hold.placed"]
+    return {one.id: one.pending_status for one in ledger.lookup_transfers(ids)}
+
+
+@pytest.mark.parametrize("seed", [*range(30), 115])
+def test_any_history_cut_anywhere_comes_back_however_often_that_is_interrupted(seed, monkeypatch):
+    monkeypatch.setattr(replaying, "_EVENTS_MAX", (1, 4, 1000)[seed % 3])
+    monkeypatch.setattr(missing, "_ASKED_MAX", (3, 400)[seed % 2])
+    old, new, ids = cut_history(seed)
+    lapsed = {id_: status for id_, status in holds(new.ledger).items() if status == "expired"}
+
+    ended, now_ns = None, new.time
+    while ended is None:
+        with suppress(OutcomeUnknown):
+            ended = applied(old, new, now_ns=now_ns)
+    digest = new.state_digest()
+
+    assert ended == applied(old, new, now_ns=now_ns) == ([], replaying.Plan())
+    assert new.state_digest() == digest
+    assert (accounts(new), dict(new.access), holds(new.ledger)) == (accounts(old), old.access, holds(old) | lapsed)
+    voids = [one.transfer for one in events_since(old, 0) if one.kind == "hold.voided"]
+    needless = {one.id for one in voids if one.target_id in lapsed and new.lookup_transfers([one.id]) == [None]}
+    assert [*story(new.ledger, ())] == [one for one in story(old, lapsed) if getattr(one, "id", "") not in needless]
+    assert at_once(new._history.refusals(ids)) == at_once(old._history.refusals(ids))
+    assert reconcile(old, new, certain_until=TIME_MAX, now_ns=now_ns).is_good
+    restarted = Ledger(new.sealed, sizes=SIZES)
+    restarted.load(new.image().chunks())()
+    assert restarted.state_digest() == digest
+
+
+ACCOUNTS = [
+    Account("ann", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
+    *(Account(name, "EUR") for name in ("bank", "ben", "dan", "eve")),
+    *(Account(name, CURRENCY) for name in (FILES, RUNS)),
+]
+PAID, OTHER = Transfer("paid", "ann", "ben", 100), Transfer("other", "dan", "eve", 1)
+HOLD = Transfer("hold", "ann", "ben", 100, flags=TransferFlag.PENDING)
+POST = Transfer("post", "", "", 30, flags=TransferFlag.POST_PENDING, target_id="hold")
+SPENT = Transfer("spent", "ann", "bank", 1)
+FREEZE = Act("eve", "freeze ben", Operate(OperatorAction.FREEZE, "ben"))
+GRANT = Act("root", "add_access shop payer", Access("shop", "payer", b"1"))
+REVOKE = Act("root", "remove_access app", Access("app", ""))
+
+
+def parted(lost, since=(), *, shared=()):
+    """Ann has 100 in both."""
+    old, new = Ledger(), Live()
+    for ledger in (old, new):
+        send(ledger, CreateAccounts(ACCOUNTS), Transfer("funds", "bank", "ann", 100), *shared)
+    send(old, *lost)
+    send(new, *since, after=60 * SECOND)
+    return old, new
+
+
+def named(items):
+    return [item.ids[0] for item in items]
+
+
+def has(ledger, *ids):
+    return [one.id for one in ledger.lookup_transfers(ids) if one]
+
+
+@pytest.mark.parametrize(
+    "lost",
+    [
+        PAID,
+        replace(PAID, flags=TransferFlag.BALANCING_DEBIT),
+        CreateTransfers([Transfer("fee", "ben", "bank", 1, flags=TransferFlag.LINKED), PAID]),
+        CreateTransactions([Transaction("sale", [Transfer("fee", "ben", "bank", 1), PAID])]),
+        CreateTransactions([Transaction("sale", [replace(PAID, amount=2)], [Condition("ann", 98)])]),
+    ],
+)
+def test_it_stops_before_a_refusal_and_goes_on_when_the_money_is_there(lost):
+    old, new = parted([lost, OTHER], [SPENT])
+
+    refused, _ = applied(old, new)
+    assert (len(refused), has(new, "fee", "paid", "other"), new.lookup_refusals(["paid", "sale"])) == (1, [], [0, 0])
+
+    applied(old, new, keeps_going=True)
+    assert has(new, "fee", "paid", "other") == ["other"]
+
+    send(new, Transfer("more", "bank", "ann", 1))
+    assert (applied(old, new), has(new, "paid")) == (([], replaying.Plan()), ["paid"])
+
+
+@pytest.mark.parametrize(
+    ("lost", "since", "choices", "left", "omitted", "back"),
+    [
+        ([PAID], [PAID], {}, [], [], ["paid"]),
+        ([SPENT], [replace(SPENT, id="instead")], {}, ["spent"], [], []),
+        ([SPENT], [replace(SPENT, id="instead")], {"include": ["sp*"]}, [], [], ["spent"]),
+        ([PAID], [], {"certain_until": 0, "include": ["other"]}, ["paid"], [], []),
+        ([PAID], [replace(PAID, amount=101)], {"include": ["*"]}, ["paid"], [], []),
+        ([HOLD, POST], [], {"skip": ["hold"]}, [], ["hold", "post"], []),
+        ([HOLD, POST], [replace(HOLD, amount=99)], {"include": ["*"]}, ["hold", "post"], [], ["hold"]),
+        ([HOLD, POST], [HOLD, replace(POST, id="instead")], {"include": ["*"]}, ["post"], [], ["hold"]),
+        ([replace(PAID, amount=101)], [PAID], {}, ["paid"], [], ["paid"]),
+    ],
+)
+def test_what_may_be_paid_twice_is_left_to_a_person(lost, since, choices, left, omitted, back):
+    old, new = parted([*lost, OTHER], since)
+
+    _, rest = applied(old, new, **choices)
+
+    assert (named(rest.left), named(rest.omitted)) == (left, omitted)
+    assert has(new, "paid", "spent", "hold", "post", "other") == [*back, "other"]
+
+
+@pytest.mark.parametrize(
+    ("include", "left"), [([], ["on", "ben", "shop"]), (["*", "paid", "fee"], ["on"]), (["on", "*"], [])]
+)
+def test_a_mistake_never_comes_back_nor_unasked_what_may_belong_to_it(include, left):
+    chain = CreateTransfers([Transfer("fee", "ann", "bank", 0, flags=TransferFlag.LINKED), PAID])
+    refund = Transfer("refund", "", "", 1, flags=TransferFlag.REVERSAL, target_id="paid")
+    old, new = parted([chain, refund, Transfer("on", "ben", "bank", 5), OTHER, FREEZE, GRANT, REVOKE])
+
+    _, rest = applied(old, new, undoing=lambda: Undoing(["paid"]), include=include)
+
+    assert (named(rest.left), named(rest.omitted), has(new, "fee", "paid", "other")) == (
+        left,
+        ["fee", "refund"],
+        ["other"],
+    )
+    assert ("shop" in new.access, new.access["app"].role) == (bool(include), "")
+
+
+def test_what_was_decided_since_stands():
+    thaw = Act("eve", "unfreeze ben", Operate(OperatorAction.UNFREEZE, "ben"))
+    ended = Act("root", "remove_access shop", Access("shop", ""))
+    regranted = replace(GRANT, change=Access("shop", "payer", b"2"))
+    old, new = parted([thaw, GRANT, ended], [FREEZE, regranted], shared=[FREEZE])
+
+    _, rest = applied(old, new)
+
+    assert (named(rest.omitted), rest.left) == (["ben", "shop", "shop"], [])
+    assert (new.lookup_accounts(["ben"])[0].status, new.access["shop"]) == ("frozen", regranted.change)
+
+
+def test_a_capture_is_paid_although_its_hold_expired_in_the_outage():
+    old, new = parted([POST], shared=[replace(HOLD, timeout_s=10)])
+
+    assert applied(old, new) == ([], replaying.Plan())
+    assert any(send(new, POST)[0].results)
+    assert accounts(new) == accounts(old)
+
+
+def test_a_file_does_not_pass_for_paid_while_one_of_its_payments_is_missing():
+    for since in (SPENT, replace(PAID, id="instead")):
+        old, new = parted([note("run:f:1", "f 2 1 1 /f.csv"), PAID, note("done:f:1")], [since])
+
+        applied(old, new, keeps_going=True)
+        assert has(new, "run:f:1", "done:f:1") == ["run:f:1"]
+        applied(old, new, skip=["paid"])
+        assert has(new, "paid", "done:f:1") == ["done:f:1"]
+
+
+def test_a_ledger_from_before_notes_and_callers_comes_back_as_it_was_in_the_end():
+    old, new = Ledger(), Live()
+    for ledger in (old, new):
+        ledger.apply(Command(1, [CreateAccounts(ACCOUNTS), Operate(OperatorAction.FREEZE, "ann")]), version=3)
+    old.apply(Command(50, [CreateTransfers([OTHER]), FREEZE.change, CreateAccounts([Account("x", "EUR")])]), version=3)
+    send(new, after=SECOND)
+
+    assert (applied(old, new), accounts(new)) == (([], replaying.Plan()), accounts(old))
+
+
+@pytest.mark.parametrize(
+    ("step", "result"),
+    [
+        (Step(CreateTransfers([])), MALFORMED),
+        (Step(CreateTransfers([replace(PAID, flags=TransferFlag.LINKED)])), MALFORMED),
+        (Step(CreateAccounts([Account("x", "EUR", flags=AccountFlag.LINKED)])), MALFORMED),
+        (Step(CreateTransactions([Transaction("", [PAID])])), MALFORMED),
+        (Step(CreateTransfers([PAID], "\0")), MALFORMED),
+        (Step(SpendId("x", 1 << 16, 0, "")), MALFORMED),
+        (Step(Act("eve", "freeze")), MALFORMED),
+        (Step(Act("eve", "set x", SetSetting("recovery/replayed", b"x"))), MALFORMED),
+        (Step(UpdateAccount("ann", {"a": "b"}), TIME_MAX + 1), AHEAD),
+    ],
+)
+def test_a_step_that_no_ledger_can_have_made_changes_nothing(step, result):
+    _, new = parted([])
+    before = new.ledger.changes.extent
+
+    assert new.replay([step], planned_at=new.time)[1] == bytes([result])
+    assert new.ledger.changes.extent == before
