@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Self, TypedDict, Unpack, cast
+from typing import Final, Self, Unpack, cast
 
 import msgspec
 
@@ -37,6 +37,8 @@ from raftpay.client.doubts import Doubts
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.client.ledgers import KnownLedger
 from raftpay.client.lookups import LOOKUP_LANES_MAX, SHARED_BYTES_MAX, LookupLane
+from raftpay.client.options import Aim as Aim
+from raftpay.client.options import How as How
 from raftpay.client.paging import async_items_of
 from raftpay.client.routing import Effort, Router
 from raftpay.client.session import Session
@@ -90,28 +92,6 @@ from raftpay.wire.tls import call_any_node
 DEADLINE_S: Final = 10.0
 SILENCE_S_MAX: Final = 3.0
 CLOSED: Final = "this client is closed: make a new one"
-
-
-class Aim(TypedDict, total=False):
-    """Options of every query.
-
-    address: ask only this node, and only once.
-    deadline_s: the deadline of this call, instead of the client's.
-    """
-
-    address: str | None
-    deadline_s: float | None
-
-
-class How(Aim, total=False):
-    """Options of queries about the ledger, besides `address` and `deadline_s`.
-
-    read: "linearizable" (the default) sees every write that was acknowledged before the call. A number of seconds
-        allows an answer that is at most so old, which a nearby node can usually give without asking the leader.
-        "local" returns what one node knows, however old.
-    """
-
-    read: Read
 
 
 class AsyncClient:
