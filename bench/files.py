@@ -7,6 +7,7 @@ busy machine disturbs least.
 import argparse
 import itertools
 import os
+import random
 import resource
 import subprocess
 import sys
@@ -19,7 +20,6 @@ from typing import Final, NamedTuple
 
 from raftpay import Account, Client
 from raftpay.local.cluster import LocalCluster
-from tests.releases.table import PRESENT, Code, Release, unpack
 
 ACCOUNTS: Final = 1000
 CAP_BYTES: Final = 500 * 10**6
@@ -34,7 +34,9 @@ class Cost(NamedTuple):
 
 
 def _payments(name: str, count: int) -> Iterator[tuple[str, str, str]]:
-    return ((f"a{n % ACCOUNTS}", f"{1 + n % 997}.{n % 100:02}", f"Invoice {name} {n}") for n in range(count))
+    """Each name has its own amounts, or `pay` would take one file for a copy of another."""
+    draw = random.Random(name).randrange
+    return ((f"a{n % ACCOUNTS}", f"{draw(1, 998)}.{draw(100):02}", f"Invoice {name} {n}") for n in range(count))
 
 
 def table(name: str, count: int) -> Iterator[str]:
@@ -68,26 +70,17 @@ def hostile() -> dict[str, Iterable[str]]:
     }
 
 
-def pay(code: Code, addresses: Sequence[str], path: Path, text: Iterable[str], *, is_hostile: bool = False) -> Cost:
+def pay(addresses: Sequence[str], path: Path, text: Iterable[str], *, is_hostile: bool = False) -> Cost:
     with path.open("w") as file:
         file.writelines(text)
     cap: Callable[[], None] | None = None
     if is_hostile:
         cap = lambda: resource.setrlimit(resource.RLIMIT_AS, (CAP_BYTES, CAP_BYTES))  # noqa: E731 - one of two values
-    words = [
-        sys.executable,
-        "-m",
-        "raftpay_cli",
-        *(f"--address={each}" for each in addresses),
-        "pay",
-        path.name,
-        "--patience",
-        "600",
-    ]
+    words = [sys.executable, "-m", "raftpay_cli", *(f"--address={each}" for each in addresses)]
+    words += ["pay", path.name, "--patience", "600"]
     began = time.monotonic()
     with tempfile.TemporaryFile("w+") as said:
-        environment = os.environ | code.environment
-        process = subprocess.Popen(words, cwd=path.parent, env=environment, stdout=said, stderr=said, preexec_fn=cap)
+        process = subprocess.Popen(words, cwd=path.parent, stdout=said, stderr=said, preexec_fn=cap)
         _, status, usage = os.wait4(process.pid, 0)
         process.returncode = os.waitstatus_to_exitcode(status)
         if process.returncode != (2 if is_hostile else 0):
@@ -99,26 +92,20 @@ def pay(code: Code, addresses: Sequence[str], path: Path, text: Iterable[str], *
 
 def measure(folder: Path, addresses: Sequence[str], count: int, turns: int) -> Iterator[tuple[str, float, float]]:
     """Each figure, with the most that it may be."""
-    old = unpack(Release("ca7468e"), folder / "old")
-    kinds = {"ca7468e": (old, table), "csv": (PRESENT, table), "pain.001": (PRESENT, message)}
+    kinds = {"csv": table, "pain.001": message}
     costs: dict[str, list[Cost]] = {name: [] for name in kinds}
     # The first turn compiles the source, and does not count.
-    for turn, (name, (code, write)) in itertools.product(range(turns + 1), kinds.items()):
-        cost = pay(code, addresses, folder / f"{name}-{turn}", write(f"{name}-{turn}", count if turn else 10))
+    for turn, (name, write) in itertools.product(range(turns + 1), kinds.items()):
+        cost = pay(addresses, folder / f"{name}-{turn}", write(f"{name}-{turn}", count if turn else 10))
         costs[name] += [cost] if turn else []
     usual = {name: Cost(*map(median, zip(*each, strict=True))) for name, each in costs.items()}
     for name, cost in usual.items():
         print(f"{count:,} from {name}: {cost.processor_s:.2f} s of CPU, {cost.seconds:.1f} s, {cost.memory_mb:.0f} MB")
-    yield "CPU time, CSV to that of ca7468e", usual["csv"].processor_s / usual["ca7468e"].processor_s, 1
     yield "CPU time, pain.001 to CSV", usual["pain.001"].processor_s / usual["csv"].processor_s, 3
     for name, text in hostile().items():
-        yield (
-            f"CPU seconds to refuse {name}",
-            pay(PRESENT, addresses, folder / "x", text, is_hostile=True).processor_s,
-            5,
-        )
+        yield (f"CPU seconds to refuse {name}", pay(addresses, folder / "x", text, is_hostile=True).processor_s, 5)
     for name in ("csv", "pain.001"):
-        large = pay(PRESENT, addresses, folder / f"large-{name}", kinds[name][1](f"large-{name}", 10 * count))
+        large = pay(addresses, folder / f"large-{name}", kinds[name](f"large-{name}", 10 * count))
         yield f"memory of {name}, {10 * count:,} to {count:,}", large.memory_mb / usual[name].memory_mb, 1.5
 
 

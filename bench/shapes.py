@@ -5,41 +5,45 @@ references, like the shapes; `headline` is the load `bulk`, with short ascending
 features: transfers with three pairs of metadata, and transactions of three legs, against ordinary transfers.
 tasks: 64 tasks on one client with a chain of three each, against the same with single transfers.
 holds: cards on a cluster with a million open holds, against one with as many ordinary transfers.
-release: this source against that of --against, each with its own client and nodes, and bytes on disk.
 
 Rates count every answered transfer or leg, and every result is checked. Processor times include what the nodes do after
 a turn, such as sealing; on a busy machine, trust only those. It takes about three minutes on two quiet cores.
 """
 
 import argparse
+import asyncio
+import gc
 import itertools
-import os
-import pickle
-import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import Any, Final
 
 import msgspec
+import uvloop
 
-from bench.cluster import ACCOUNTS
+from bench.cluster import ACCOUNTS, loaded_cluster, processor_s
+from raftpay import AsyncClient, Transaction, Transfer
 from raftpay.drills.bench import shapes
-from raftpay.drills.bench.books import CURRENCY, SHAPE_ACCOUNTS, account_id
 from raftpay.drills.bench.loads import PAYERS, Transfers
 from raftpay.drills.bench.shapes import Batch, Orders, Shape
 from raftpay.drills.judge import wrong_results
-from raftpay.ledger import BATCH_EVENTS_MAX, Account
+from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.local.cluster import LocalCluster
 
-HERE: Final = Path(__file__).resolve().parents[1]
-PARTS: Final = ("release", "batches", "features", "tasks", "holds")
+DEADLINE_S: Final = 120.0
+# Nodes that together use less of a core have finished sealing and taking snapshots.
+QUIET_SHARE: Final = 0.15
+QUIET_EVERY_S: Final = 0.1
+QUIET_S_MAX: Final = 10.0
+PARTS: Final = ("batches", "features", "tasks", "holds")
 # Calls in a turn: each takes a second or two.
 BATCH_CALLS: Final = 40
 TASK_CALLS: Final = 30_000
-SINGLE_CALLS: Final = 1_500
 OPEN_HOLDS: Final = 1_000_000
 SHAPES: Final[dict[str, Shape]] = {
     "one hold in 100": {shapes.LEFT_OPEN: 1},
@@ -51,42 +55,52 @@ SHAPES: Final[dict[str, Shape]] = {
 }
 
 
-@dataclass
-class Sender:
-    """The pipes of a process of sender.py."""
-
-    requests: IO[bytes]
-    replies: IO[bytes]
-
-    def ask(self, request: object) -> Any:  # Any: see sender.main
-        try:
-            pickle.dump(request, self.requests)
-            self.requests.flush()
-            return pickle.load(self.replies)
-        except (EOFError, BrokenPipeError):
-            raise SystemExit("the sending process has failed: see its error above") from None
-
-
 @contextmanager
-def new_cluster(source: Path) -> Iterator[Sender]:
-    """Three nodes and a client, all from that source."""
-    environment = {**os.environ, "PYTHONPATH": f"{source}{os.pathsep}{source / 'cli'}", "PYTHONSAFEPATH": "1"}
-    accounts = [*(Account(account_id(number), CURRENCY) for number in range(ACCOUNTS)), *SHAPE_ACCOUNTS]
-    with tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=Path.cwd()) as folder:
-        command = [sys.executable, str(HERE / "bench" / "sender.py"), folder]
-        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment) as process:
-            assert process.stdin is not None
-            assert process.stdout is not None
-            sender = Sender(process.stdin, process.stdout)
-            found, is_compiled = sender.ask(msgspec.msgpack.encode(accounts))
-            try:
-                assert found == source, f"raftpay was imported from {found}, not from {source}"
-                if not is_compiled:
-                    print(f"{source} runs WITHOUT its compiled modules: run hatch_build.py there")
-                yield sender
-            finally:
-                with suppress(BrokenPipeError):
-                    process.stdin.write(pickle.dumps(None))
+def new_cluster() -> Iterator[LocalCluster]:
+    with (
+        tempfile.TemporaryDirectory(prefix="raftpay-bench-", dir=Path.cwd()) as folder,
+        loaded_cluster(Path(folder, "cluster")) as cluster,
+    ):
+        yield cluster
+
+
+def as_transactions(call: list[Transfer], legs: int) -> list[Transaction]:
+    """Each has the id of its first transfer, and names its legs itself."""
+    unnamed = [msgspec.structs.replace(transfer, id="", flags=0) for transfer in call]
+    return [Transaction(call[first].id, unnamed[first : first + legs]) for first in range(0, len(call), legs)]
+
+
+def nodes_s(cluster: LocalCluster) -> float:
+    return sum(processor_s(cluster, name) for name in cluster.names)
+
+
+def wait_quiet(cluster: LocalCluster) -> float:
+    """Returns the processor time of all nodes by then."""
+    used_s, ends_s = nodes_s(cluster), time.monotonic() + QUIET_S_MAX
+    while True:
+        time.sleep(QUIET_EVERY_S)
+        before_s, used_s = used_s, nodes_s(cluster)
+        if used_s - before_s < QUIET_SHARE * QUIET_EVERY_S or time.monotonic() > ends_s:
+            return used_s
+
+
+async def send(addresses: list[str], calls: list[list[Any]], tasks: int, untimed: int) -> tuple[float, bytes]:
+    """Returns the seconds that the calls after the first `untimed` took, and the result numbers of all.
+
+    calls: each has transfers, or transactions.
+    """
+    numbers = [b""] * len(calls)
+
+    async def pay(places: Iterator[int]) -> None:
+        for place in places:
+            create = client.create_transfers if isinstance(calls[place][0], Transfer) else client.create_transactions
+            numbers[place] = (await create(calls[place])).numbers
+
+    async with AsyncClient(addresses, deadline_s=DEADLINE_S, silence_s_max=DEADLINE_S) as client:
+        for places in (iter(range(untimed)), iter(range(untimed, len(calls)))):
+            began_s = time.perf_counter()
+            await asyncio.gather(*(pay(places) for _ in range(tasks)))
+        return time.perf_counter() - began_s, b"".join(numbers)
 
 
 @dataclass
@@ -99,7 +113,7 @@ class Load:
     """
 
     name: str
-    sender: Sender
+    cluster: LocalCluster
     source: Iterator[Batch]
     calls: int
     tasks: int = 1
@@ -116,9 +130,15 @@ class Load:
     def turn(self) -> int:
         """Returns how many holds are open after it."""
         made = list(itertools.islice(self.source, self.untimed + self.calls))
-        encoded = msgspec.msgpack.encode([batch.transfers for batch in made])
-        turn = encoded, self.tasks, self.untimed, self.rest_s, self.legs
-        seconds, nodes_s, client_s, numbers, holds = self.sender.ask(turn)
+        calls = [as_transactions(batch.transfers, self.legs) if self.legs else batch.transfers for batch in made]
+        gc.collect()
+        gc.freeze()
+        before_s, own_s = nodes_s(self.cluster), time.process_time()
+        seconds, numbers = uvloop.run(send(self.cluster.addresses, calls, self.tasks, self.untimed))
+        self.client_s += time.process_time() - own_s
+        time.sleep(self.rest_s)
+        self.nodes_s += wait_quiet(self.cluster) - before_s
+        numbers = bytes(number for number in numbers for _ in range(self.legs)) if self.legs else numbers
         start = 0
         for batch in made:
             for found, due in wrong_results(numbers[start : start + len(batch.expected)], batch.expected):
@@ -129,9 +149,7 @@ class Load:
         self.timed += timed
         self.seconds += seconds
         self.sent += start
-        self.nodes_s += nodes_s
-        self.client_s += client_s
-        return int(holds)
+        return self.cluster.wait_answer(self.cluster.wait_leader()).pendings
 
     @property
     def rate(self) -> float:
@@ -174,30 +192,11 @@ class Comparison:
         self._rounds, self._scale, self._orders = rounds, scale, Orders(ACCOUNTS)
         self.ratios: list[str] = []
 
-    def release(self, other: Path) -> None:
-        with new_cluster(HERE) as new, new_cluster(other) as old:
-            ours, theirs = (
-                [
-                    Load(f"headline{mark}", sender, headline(BATCH_EVENTS_MAX), self._scaled(BATCH_CALLS)),
-                    self._batches(f"ordinary{mark}", sender, {}),
-                    Load(f"single payments{mark}", sender, headline(1), self._scaled(SINGLE_CALLS), untimed=50),
-                ]
-                for sender, mark in ((new, ""), (old, f" of {other.name}"))
-            )
-            self._measure([load for pair in zip(ours, theirs, strict=True) for load in pair])
-            for name, size, base_size in zip(("written", "sealed"), new.ask("disk"), old.ask("disk"), strict=True):
-                verdict = "   1.1 at most" if size <= 1.1 * base_size else "   1.1 at most  exceeded"
-                self.ratios.append(
-                    f"{f'bytes {name} / those of {other.name}':<50}{size / max(1, base_size):>12.2f}{verdict:>46}"
-                )
-        for load, base, aim in zip(ours, theirs, (0.9, 0.9, 1.0), strict=True):
-            self._compare(load, base, aim)
-
     def batches(self) -> None:
-        with new_cluster(HERE) as sender:
-            plain = Load("headline", sender, headline(BATCH_EVENTS_MAX), self._scaled(BATCH_CALLS))
-            ordinary = self._batches("ordinary", sender, {})
-            loads = [self._batches(name, sender, shape) for name, shape in SHAPES.items()]
+        with new_cluster() as cluster:
+            plain = Load("headline", cluster, headline(BATCH_EVENTS_MAX), self._scaled(BATCH_CALLS))
+            ordinary = self._batches("ordinary", cluster, {})
+            loads = [self._batches(name, cluster, shape) for name, shape in SHAPES.items()]
             self._measure([plain, ordinary, *loads])
         for load in loads:
             self._compare(load, ordinary, 0.6)
@@ -205,19 +204,19 @@ class Comparison:
             self._compare(load, plain, None)
 
     def features(self) -> None:
-        with new_cluster(HERE) as sender:
-            ordinary, tagged = self._batches("ordinary", sender, {}), self._batches("three pairs", sender, {})
+        with new_cluster() as cluster:
+            ordinary, tagged = self._batches("ordinary", cluster, {}), self._batches("three pairs", cluster, {})
             tagged.source = with_metadata(tagged.source)
-            whole = self._batches("transactions of three legs", sender, {})
+            whole = self._batches("transactions of three legs", cluster, {})
             whole.legs = 3
             self._measure([ordinary, tagged, whole])
         for load in (tagged, whole):
             self._compare(load, ordinary, 0.5)
 
     def tasks(self) -> None:
-        with new_cluster(HERE) as sender:
+        with new_cluster() as cluster:
             singles, chains = (
-                Load(name, sender, small_calls(case, self._orders), self._scaled(TASK_CALLS), PAYERS, untimed=PAYERS)
+                Load(name, cluster, small_calls(case, self._orders), self._scaled(TASK_CALLS), PAYERS, untimed=PAYERS)
                 for name, case in (
                     (f"{PAYERS} tasks, single", shapes.PAYMENT),
                     (f"{PAYERS} tasks, chains", shapes.SALE),
@@ -228,9 +227,9 @@ class Comparison:
 
     def holds(self) -> None:
         calls = self._scaled(OPEN_HOLDS // BATCH_EVENTS_MAX)
-        with new_cluster(HERE) as without, new_cluster(HERE) as holding:
-            for sender, shape in ((without, {}), (holding, {shapes.LEFT_OPEN: 100})):
-                count = Load("filling", sender, shapes.batches(shape, BATCH_EVENTS_MAX, self._orders), calls).turn()
+        with new_cluster() as without, new_cluster() as holding:
+            for cluster, shape in ((without, {}), (holding, {shapes.LEFT_OPEN: 100})):
+                count = Load("filling", cluster, shapes.batches(shape, BATCH_EVENTS_MAX, self._orders), calls).turn()
             assert count == (calls + 1) * BATCH_EVENTS_MAX
             base = self._batches("cards", without, shapes.CARDS)
             load = self._batches(f"cards, {count:,} open holds", holding, shapes.CARDS)
@@ -240,8 +239,8 @@ class Comparison:
     def _scaled(self, calls: int) -> int:
         return max(1, round(calls * self._scale))
 
-    def _batches(self, name: str, sender: Sender, shape: Shape) -> Load:
-        load = Load(name, sender, shapes.batches(shape, BATCH_EVENTS_MAX, self._orders), self._scaled(BATCH_CALLS))
+    def _batches(self, name: str, cluster: LocalCluster, shape: Shape) -> Load:
+        load = Load(name, cluster, shapes.batches(shape, BATCH_EVENTS_MAX, self._orders), self._scaled(BATCH_CALLS))
         if shapes.EXPIRED in shape:
             # Holds expire during the timed calls, and not during those of the next load.
             load.untimed, load.rest_s = load.calls, shapes.EXPIRY_S
@@ -271,24 +270,18 @@ def main() -> int:
         prog="python -m bench.shapes", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"some of {', '.join(PARTS)} (all)")
-    parser.add_argument("--against", type=Path, metavar="PATH", help="the source of another release, compiled")
     parser.add_argument("--rounds", type=int, default=4, help="turns of each load (4)")
     parser.add_argument("--scale", type=float, default=1.0, help="shorten turns and open holds: 0.1 is a tenth (1)")
     arguments = parser.parse_args()
-    parts = arguments.parts or [part for part in PARTS if part != "release" or arguments.against]
+    parts = arguments.parts or PARTS
     if unknown := sorted(set(parts) - set(PARTS)):
         parser.error(f"unknown part {', '.join(unknown)}: expected some of {', '.join(PARTS)}")
-    if "release" in parts and not (arguments.against and (arguments.against / "raftpay").is_dir()):
-        parser.error("--against: expected the folder of another release's source, with raftpay/ in it")
     if arguments.rounds < 1 or arguments.scale <= 0:
         parser.error("--rounds and --scale must be above 0")
     comparison = Comparison(arguments.rounds, arguments.scale)
     print(f"{'':<50}{'transfers/s':>12}{'3 nodes CPU µs':>16}{'client CPU µs':>16}", flush=True)
     for part in parts:
-        if part == "release":
-            comparison.release(arguments.against.resolve())
-        else:
-            getattr(comparison, part)()
+        getattr(comparison, part)()
     print(f"{'':<50}{'ratio':>12}{'of the turns':>16}{'by CPU time':>16}{'aim':>6}", *comparison.ratios, sep="\n")
     return 0
 

@@ -2,6 +2,7 @@
 
 PATH has that release's source, compiled. Each side runs its own bench, client and three nodes. The same code differs
 by a few percent from process to process, so each round starts them all anew. Exits with 1 if a row loses more than 5 %.
+The work `csv` is a whole `raftpay pay` of a clean file, and may lose 15 %. `bulk` also compares the bytes written.
 """
 
 import argparse
@@ -18,15 +19,16 @@ from typing import Final
 
 HERE: Final = Path(__file__).resolve().parents[1]
 RATIO_MIN: Final = 0.95
+CSV_RATIO_MIN: Final = 0.85
 # Machines drift within seconds, so turns are short. One of bulk must still seal some segments.
 TURN_S: Final = 0.4
 BULK_TURN_S: Final = 1.5
 BESIDE_TURN_S: Final = 3.0
 # Uses only what bench/ has had since ca7468e. A turn ends when the nodes have done what it left, such as sealing.
 _SIDE: Final = """
-import contextlib, gc, io, json, pathlib, sys, time
+import contextlib, gc, io, json, pathlib, random, subprocess, sys, time
 from bench.__main__ import BESIDE, WORKS, Schedule, loaded_cluster, measure_work
-from raftpay import native
+from raftpay import Account, Client, native
 
 loads = sys.modules[Schedule.__module__]
 usual_s = loads.WARM_UP_S
@@ -34,21 +36,39 @@ usual_s = loads.WARM_UP_S
 def used_s():
     return sum(cluster.wait_answer(name).usage.processor_s for name in cluster.names)
 
+def written():
+    status = cluster.wait_answer(cluster.wait_leader())
+    return status.transfers, status.usage.written_bytes
+
+def pay(count=100_000):
+    with Client(cluster.addresses) as client:
+        client.create_accounts([Account(f"a{n}", "EUR") for n in range(1001)])
+    path = pathlib.Path(sys.argv[1], f"{time.time_ns()}.csv")
+    lines = (f"a1000,a{n % 1000},{random.uniform(1, 999):.2f},EUR,Invoice {n}\\n" for n in range(count))
+    path.write_text("debit_account,credit_account,amount,currency,reference\\n" + "".join(lines))
+    words, began_s = ["-m", "raftpay_cli", "--config", cluster.config_path, "pay", path], time.monotonic()
+    subprocess.run([sys.executable, *words], check=True, stdout=subprocess.DEVNULL)
+    return {"csv": {"transfers_per_s": count / (time.monotonic() - began_s)}}
+
 with loaded_cluster(pathlib.Path(sys.argv[1], "cluster")) as cluster:
-    print(json.dumps([native.IS_COMPILED, [*WORKS, *BESIDE]]), flush=True)
+    print(json.dumps([native.IS_COMPILED, [*WORKS, *BESIDE, "csv"]]), flush=True)
     for name, seconds in map(str.split, sys.stdin):
         # Long enough for 64 clients to connect. A second process has the usual one, and must begin at the same time.
         loads.WARM_UP_S = usual_s if name in BESIDE else 0.15
         # Else a full collection of earlier turns' garbage would fall into one turn, and take a tenth of it.
         gc.collect()
         gc.freeze()
+        count, size = written()
         with contextlib.redirect_stdout(io.StringIO()):
-            figures = measure_work(name, {"": cluster}, float(seconds))
+            figures = pay() if name == "csv" else measure_work(name, {"": cluster}, float(seconds))
         before_s = -1.0
         while (now_s := used_s()) - before_s > 0.012:
             before_s = now_s
             time.sleep(0.05)
-        print(json.dumps({row: found["transfers_per_s"] for row, found in figures.items()}), flush=True)
+        rates = {row: found["transfers_per_s"] for row, found in figures.items()}
+        if name == "bulk":
+            rates["bulk, transfers per MB written"] = (written()[0] - count) / (written()[1] - size) * 1e6
+        print(json.dumps(rates), flush=True)
 """
 
 
@@ -85,7 +105,7 @@ def side_of(source: Path) -> Iterator[Side]:
 def compare(ours: Side, theirs: Side, work: str, seconds: float, *, first: int) -> dict[str, tuple[float, float]]:
     """The mean rates of both sides in each row of this work. first: the number of the first turn."""
     ours.rates, theirs.rates = {}, {}
-    turn_s = BESIDE_TURN_S if "beside" in work else BULK_TURN_S if "bulk" in work else TURN_S
+    turn_s = BESIDE_TURN_S if "beside" in work or work == "csv" else BULK_TURN_S if "bulk" in work else TURN_S
     for number in range(first, first + max(1, round(seconds / turn_s))):
         for side in (ours, theirs)[:: -1 if number % 2 else 1]:
             side.turn(work, turn_s)
@@ -96,7 +116,7 @@ def print_row(row: str, rounds: list[tuple[float, float]]) -> bool:
     """Returns whether it is fast enough."""
     new, old = map(statistics.mean, zip(*rounds, strict=True))
     error = statistics.stdev(one - other * new / old for one, other in rounds) / len(rounds) ** 0.5 / old
-    verdict = "" if new >= RATIO_MIN * old else "  short"
+    verdict = "" if new >= (CSV_RATIO_MIN if row == "csv" else RATIO_MIN) * old else "  short"
     print(f"{row:<32}{new:>12,.0f}{old:>12,.0f}{new / old:>8.2f}{error:>16.2f}{verdict}")
     return not verdict
 
