@@ -1,9 +1,6 @@
-"""What is derived from sealed segments by several processes is what the archive derives by itself."""
+"""What is derived from sealed segments by several threads is what the archive derives by itself."""
 
 import shutil
-import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -28,7 +25,7 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return path
 
 
-def test_several_processes_derive_what_an_archive_derives(path: Path) -> None:
+def test_several_threads_derive_what_an_archive_derives(path: Path) -> None:
     derive_all(path, CLUSTER)
     lookups = {file.name: file.read_bytes() for file in (path / "index").glob("*.lookup")}
     made = Archive.open(RealDisk(path), CLUSTER, STORE)
@@ -51,18 +48,3 @@ def test_a_segment_that_was_altered_is_named(path: Path) -> None:
 
     with pytest.raises(CorruptionError, match=r"-transfers\.parquet"):
         derive_all(path, CLUSTER)
-
-
-def test_no_process_is_left_if_the_one_that_waits_is_killed(path: Path) -> None:
-    program = f"""if True:
-        import os, pathlib
-        from raftpay.archive import deriving
-        deriving._SEGMENTS_MIN = 2
-        deriving.ProcessPoolExecutor.shutdown = lambda *_, **__: os.kill(os.getpid(), 9)
-        deriving.derive_all(pathlib.Path({str(path)!r}), {CLUSTER!r})
-    """
-
-    # They share its output, which ends with the last of them.
-    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60, check=False)
-
-    assert ended.returncode == -signal.SIGKILL, ended.stderr
