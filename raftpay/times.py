@@ -44,6 +44,11 @@ def timestamp_of(time_ns: int) -> str:
     return f"{_second(time_ns // 10**9)}.{time_ns % 10**9:09d}Z"
 
 
+def utc_text(time_ns: int, between: str = " ", digits: int = 0) -> str:
+    """2026-01-31 12:00:00 in UTC, with so many digits of the second, and no zone."""
+    return timestamp_of(time_ns)[: -10 + digits if digits else -11].replace("T", between)
+
+
 @lru_cache(maxsize=64)
 def _second(time_s: int) -> str:
     return f"{_EPOCH + timedelta(seconds=time_s):%Y-%m-%dT%H:%M:%S}"

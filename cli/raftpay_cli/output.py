@@ -6,7 +6,6 @@ it are not interpreted, and it cannot control the terminal. A command that has c
 before it prints. Only command modules import this, because rich is slow to load.
 """
 
-import datetime
 import io
 import json
 import re
@@ -22,6 +21,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from raftpay.payments import csv_out
+from raftpay.times import utc_text
 from raftpay_cli.streams import printable
 
 WIDTH_WITHOUT_TERMINAL: Final = 500
@@ -193,15 +193,12 @@ def word(text: str) -> Text:
 
 def moment(time_ns: int) -> str:
     """Ledger time as UTC to the microsecond: 2026-11-23 20:41:07.123456Z. Zero is never."""
-    if time_ns == 0:
-        return "-"
-    at = datetime.datetime.fromtimestamp(time_ns // 1_000_000_000, tz=datetime.UTC)
-    return f"{at:%Y-%m-%d %H:%M:%S}.{time_ns // 1000 % 1_000_000:06d}Z"
+    return f"{utc_text(time_ns, digits=6)}Z" if time_ns else "-"
 
 
 def second(time_ns: int) -> str:
     """Ledger time as UTC to the second, for narrow tables: 2026-11-23 20:41:07."""
-    return f"{datetime.datetime.fromtimestamp(time_ns // 1_000_000_000, tz=datetime.UTC):%Y-%m-%d %H:%M:%S}"
+    return utc_text(time_ns)
 
 
 def duration(seconds: float) -> str:

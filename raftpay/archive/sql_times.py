@@ -12,11 +12,10 @@ DuckDB's own parser and binder say where these occur. Any other query runs as it
 import json
 import re
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from raftpay.errors import QueryError
-from raftpay.times import parse_time
+from raftpay.times import parse_time, utc_text
 
 if TYPE_CHECKING:
     from duckdb import DuckDBPyConnection
@@ -162,8 +161,7 @@ def _use(kind: str) -> str:
 
 def _utc_text(text: str) -> str:
     try:
-        seconds, nanoseconds = divmod(parse_time(text).start, 10**9)
-        return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%d %H:%M:%S}.{nanoseconds:09d}"
+        return utc_text(parse_time(text).start, digits=9)
     except (ValueError, OverflowError) as error:
         raise QueryError(str(error)) from error
 

@@ -1,8 +1,8 @@
 """A reader's place in the change stream, kept in a file. For `raftpay tail` and the relay."""
 
-import os
 from pathlib import Path
 
+from raftpay.drafts import replacing
 from raftpay.errors import ConfigError
 
 
@@ -21,13 +21,9 @@ def saved_cursor(path: Path) -> str:
 
 def save_cursor(path: Path, cursor: str) -> None:
     """A crash leaves the old cursor or the new one. Raises ConfigError."""
-    draft = path.with_name(f"{path.name}.new")
     try:
-        with draft.open("w") as file:
-            file.write(f"{cursor}\n")
-            file.flush()
-            os.fsync(file.fileno())
-        draft.replace(path)
+        with replacing(path) as file:
+            file.write(f"{cursor}\n".encode())
     except OSError as error:
         raise ConfigError(
             f"the cursor file {path} cannot be written: {error.strerror}. It should say {cursor}"

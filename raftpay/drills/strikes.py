@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from raftpay.drafts import replacing
 from raftpay.drills.machines import wait_whole
 from raftpay.drills.network import Cuts
 from raftpay.drills.payers import Payers
@@ -106,9 +107,8 @@ class Strikes:
         self._set_clock(victim, 0.0)
 
     def _set_clock(self, victim: str, ahead_s: float) -> None:
-        path = self._clocks / victim
-        path.with_suffix(".new").write_text(str(int(ahead_s * 1e9)))
-        path.with_suffix(".new").replace(path)
+        with replacing(self._clocks / victim) as file:
+            file.write(b"%d" % (ahead_s * 1e9))
 
     def _cut(self, victim: str) -> None:
         how = self._dice.choice([self._cuts.isolate, self._cut_one_way, self._lose_some])

@@ -4,7 +4,6 @@ wire/tls.py explains their purpose and the file names. A CA's certificate file m
 replaced, the old one is trusted too. The CA keys belong on no node.
 """
 
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -16,6 +15,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from raftpay.drafts import replacing
 from raftpay.errors import ConfigError
 from raftpay.operations import Role
 from raftpay.storage.owners import inherit_owner, make_folders
@@ -281,14 +281,10 @@ def _write(folder: Path, stem: str, key: ec.EllipticCurvePrivateKey, certificate
 
 def _replace(path: Path, data: bytes, *, mode: int) -> None:
     """Write to a temporary file and rename it: nobody reads half a file, and nobody else reads a key."""
-    beside = path.with_name(f"{path.name}.new")
     try:
         make_folders(path.parent)
-        beside.unlink(missing_ok=True)
-        descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-        inherit_owner(descriptor, path.parent)
-        with os.fdopen(descriptor, "wb") as file:
+        with replacing(path, mode=mode) as file:
+            inherit_owner(file.fileno(), path.parent)
             file.write(data)
-        beside.replace(path)
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error.strerror}") from error

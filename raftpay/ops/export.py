@@ -13,7 +13,6 @@ import re
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +26,7 @@ from raftpay.ledger.types import TIME_MAX
 from raftpay.ops.export_sources import Source
 from raftpay.recovery.blocks import listed
 from raftpay.recovery.store import FolderStore, Store, check_put_new, left_over, open_store
+from raftpay.times import utc_text
 
 FORMAT_VERSION: Final = 1
 # Query engines skip names that begin with an underscore.
@@ -206,8 +206,7 @@ def _forked(step: Step) -> Rejected:
 
 
 def _iso(time_ns: int) -> str:
-    seconds, rest_ns = divmod(time_ns, 10**9)
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{rest_ns // 1000:06d}Z"
+    return utc_text(time_ns, "T", 6) + "Z"
 
 
 def _name(folder: str, number: int) -> str:

@@ -9,10 +9,12 @@ the earlier run's report. No payment depends on these files.
 import contextlib
 import csv
 import os
+import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, TextIO
 
+from raftpay.drafts import replacing
 from raftpay.errors import ConfigError
 from raftpay.ledger import CreateTransferResult
 from raftpay.payments import csv_out
@@ -98,13 +100,10 @@ class Report:
             self.path.unlink(missing_ok=True)
             self.partial_path.unlink(missing_ok=True)
             return None
-        whole = self.path.with_name(self.path.name + ".new")
-        with self.partial_path.open("rb") as partial, whole.open("wb") as new:
+        with self.partial_path.open("rb") as partial, replacing(self.path) as new:
             new.write((",".join(COLUMNS) + "\r\n").encode())
             partial.seek(self._start)
-            while data := partial.read(1 << 20):
-                new.write(data)
-        os.replace(whole, self.path)
+            shutil.copyfileobj(partial, new)
         self.partial_path.unlink()
         return self.path
 

@@ -7,10 +7,10 @@ are passed in, both in nanoseconds.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from time import gmtime, strftime
 from typing import Final, NamedTuple
 
 from raftpay.errors import ClockError
+from raftpay.times import utc_text
 
 # How far a monotonic clock may drift: one part in so many of the time since it was compared. Crystals do ten times
 # better.
@@ -136,4 +136,4 @@ class Clocks:
 
 
 def _shown_utc(low: int, high: int) -> str:
-    return strftime("%Y-%m-%dT%H:%M:%SZ", gmtime((low + high) // 2_000_000_000))
+    return utc_text((low + high) // 2, "T") + "Z"

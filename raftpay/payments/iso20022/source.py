@@ -1,13 +1,12 @@
 """A message as a file for `raftpay pay`. Its lines are its payments, from 1. It is answered beside the file."""
 
 import contextlib
-import os
-import secrets
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
 from raftpay.client import AsyncClient
+from raftpay.drafts import replacing
 from raftpay.errors import ConfigError, OutcomeUnknown
 from raftpay.payments.formats.source import Source
 from raftpay.payments.forms import Form
@@ -111,14 +110,8 @@ class MessageSource(Source):
         source = Path("stdin") if self.copy.is_pipe else self.options.path
         stem = source.stem if source.suffix.lower() == ".xml" else source.name
         path = self.options.report_path.with_name(f"{stem}.{status.answer_name(self.message)[:8]}.xml")
-        draft = path.with_name(f".answer-{secrets.token_hex(8)}.part")
-        try:
-            with draft.open("xb") as file:
-                write(file)
-            os.replace(draft, path)
-        finally:
-            with contextlib.suppress(OSError):
-                draft.unlink()
+        with replacing(path) as file:
+            write(file)
         return path
 
 

@@ -10,6 +10,7 @@ from raftpay import money
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022.layouts import agent_paths
 from raftpay.payments.iso20022.parsing import Fields, MessageError
+from raftpay.times import utc_text
 
 ID_LENGTH_MAX: Final = 35
 ACCOUNT_LENGTH_MAX: Final = 34
@@ -146,7 +147,7 @@ def account_id(account: str) -> str:
 
 def time_text(time_ns: int) -> str:
     """In UTC, to the second."""
-    return f"{datetime.datetime.fromtimestamp(time_ns // 10**9, tz=datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
+    return utc_text(time_ns, "T") + "Z"
 
 
 def opening(name: str) -> str:
