@@ -1,6 +1,6 @@
 """What `from` and `to` mean: the end of one period, given as the start of the next, leaves no gap and no overlap."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, tzinfo
 from typing import Self
 
@@ -18,7 +18,7 @@ class Period:
 
     first: int = 0
     last: int = TIME_MAX
-    zones: tuple[tzinfo, tzinfo] = (UTC, UTC)
+    zones: tuple[tzinfo, tzinfo] = field(default=(UTC, UTC), compare=False)
 
     @classmethod
     def between(cls, begin: str | None, end: str | None) -> Self:
@@ -39,11 +39,11 @@ def as_of(text: str) -> int:
     return in_range(max(start, end - 1))
 
 
-def _read(text: str, field: str) -> Time:
+def _read(text: str, name: str) -> Time:
     try:
         return parse_time(text)
     except ValueError as error:
-        raise Rejected(f"{field}: {error}", field=field) from error
+        raise Rejected(f"{name}: {error}", field=name) from error
 
 
 def in_range(time: int) -> int:
