@@ -4,6 +4,7 @@ import io
 import os
 import sys
 from pathlib import Path
+from typing import get_args
 
 import click
 import msgspec
@@ -13,6 +14,7 @@ from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.config import name_complaint
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.ledger.forms import is_id
+from raftpay.ledger.types import Right
 from raftpay.operations import AccessInfo, Role
 from raftpay.storage.owners import inherit_owner
 from raftpay_cli.command import Group, pass_settings
@@ -46,13 +48,22 @@ def list_access(settings: Settings) -> int:
 @click.option("--role", type=click.Choice([role.value for role in Role]), required=True, help="What it may do.")
 @click.option("--accounts", metavar="PREFIX", help="Only accounts whose ids begin with this.  [default: all]")
 @click.option(
+    "--without",
+    type=click.Choice(get_args(Right)),
+    multiple=True,
+    help="Withhold a right from a payer with --accounts: to post or void holds in its favour (capture), or to change "
+    "the metadata of its accounts. May be repeated.",
+)
+@click.option(
     "--output",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
     help="Write the token to this new file instead of printing it. An existing file is never replaced.",
 )
 @pass_settings
-def add(settings: Settings, name: str, role: str, accounts: str | None, output: Path | None) -> int:
+def add(
+    settings: Settings, name: str, role: str, accounts: str | None, output: Path | None, *, without: tuple[Right, ...]
+) -> int:
     """Give NAME, a person or a program, a role, and print its token. Nobody else keeps the token.
 
     A refused command prints none. After exit code 5 the token is printed, but may not be valid: try it. A name can be
@@ -69,6 +80,8 @@ def add(settings: Settings, name: str, role: str, accounts: str | None, output: 
             f"--accounts: found {accounts!r}, expected the start of account ids, such as shop:. Is a variable not set? "
             "For all accounts, leave the option out"
         )
+    if without and (role != "payer" or not accounts):
+        raise click.UsageError("--without needs --role payer and --accounts")
     token = new_token(name)
     value = {"name": name, "role": role, "token": token}
     if output is not None:
@@ -77,7 +90,7 @@ def add(settings: Settings, name: str, role: str, accounts: str | None, output: 
         raise ConfigError(f"the token could not be written ({reason(problem)}). Nobody was given access: try again")
     try:
         with open_client(settings) as client:
-            client.add_access(name, Role(role), accounts=accounts or ALL_ACCOUNTS, token=token)
+            client.add_access(name, Role(role), accounts=accounts or ALL_ACCOUNTS, without=without, token=token)
     except (ConfigError, NotCommitted, Rejected):
         if output is not None:
             output.unlink()
@@ -141,5 +154,6 @@ def remove(settings: Settings, name: str) -> int:
 def _table(found: list[AccessInfo]) -> Table:
     shown = table("name", "role", "accounts", whole=["name"])
     for entry in found:
-        shown.add_row(entry.name, entry.role or "none (revoked)", entry.accounts and f"{entry.accounts}…")
+        role = ", without ".join((entry.role or "none (revoked)", *entry.without))
+        shown.add_row(entry.name, role, entry.accounts and f"{entry.accounts}…")
     return shown

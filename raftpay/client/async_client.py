@@ -65,7 +65,7 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.results import SettingResult
-from raftpay.ledger.types import Step
+from raftpay.ledger.types import Right, Step
 from raftpay.operations import (
     AccessInfo,
     Asked,
@@ -446,11 +446,20 @@ class AsyncClient:
         return await self._ask(Operations.list_access, Question(), **how)
 
     async def add_access(
-        self, name: str, role: Role, *, accounts: str = ALL_ACCOUNTS, token: str = "", deadline_s: float | None = None
+        self,
+        name: str,
+        role: Role,
+        *,
+        accounts: str = ALL_ACCOUNTS,
+        without: Sequence[Right] = (),
+        token: str = "",
+        deadline_s: float | None = None,
     ) -> str:
         """Grant a role to a person or program, and return its token. The cluster stores only the token's hash.
 
         accounts: limits the role to accounts whose ids begin with this. Leave it out for all accounts: "" is refused.
+        without: rights to withhold from such a payer: "capture" (to post or void holds in its favour), "metadata" (to
+            change that of its accounts).
         token: one from `raftpay.client.ids.new_token`, if you want to store it before it becomes valid.
 
         Raises Rejected if the name has or had access. After OutcomeUnknown, remove the name and choose another.
@@ -460,7 +469,8 @@ class AsyncClient:
         elif not accounts:
             raise invalid("accounts", f"found {accounts!r}, expected the start of account ids; leave it out for all")
         token = token or new_token(name)
-        request = rows.NewAccess(name, role, hashlib.sha256(token.encode()).digest(), accounts)
+        sent = name, role, hashlib.sha256(token.encode()).digest(), accounts
+        request = rows.NarrowAccess(*sent, (*without,)) if without else cast(rows.NarrowAccess, rows.NewAccess(*sent))
         _, number = await self._ask(Operations.add_access, request, deadline_s=deadline_s)
         check_known(ACCESS_RESULTS, bytes([number]))
         result = ACCESS_RESULTS.members[number]

@@ -30,7 +30,7 @@ def carry_out(books: Books, act: Act, time: int) -> Result:
             return AccessResult.DONE  # sent again
         if known is not None and entry.role:
             return AccessResult.NAME_TAKEN
-        books.access[entry.name] = entry
+        _set_access(books, entry)
     elif isinstance(act.change, SetSetting):
         if books.settings.values.get(act.change.key, b"") == act.change.value:
             return SettingResult.DONE  # sent again
@@ -40,6 +40,20 @@ def carry_out(books: Books, act: Act, time: int) -> Result:
         return result
     _record(books, act, time)
     return OperatorResult.DONE
+
+
+def withhold_later_rights(books: Books) -> None:
+    """For a ledger that skips version 4, which gave limited payers more rights than they were granted."""
+    for entry in list(books.access.values()):
+        if entry.accounts and entry.role == "payer":
+            _set_access(books, entry.without("capture", "metadata"))
+
+
+def _set_access(books: Books, entry: Access) -> None:
+    books.access[entry.name] = entry
+    if entry.withheld:
+        # With a setting there is no way back to a version whose nodes would not withhold it.
+        books.settings.put("access/withholds", b"yes")
 
 
 def _record(books: Books, act: Act, time: int) -> None:

@@ -5,7 +5,8 @@ entry. What needs no rows, such as whose account is debited, the leader checks b
 
 1. Only its maker may end a MAKER_ONLY hold. Once the maker's access is revoked, others may void it.
 2. A limited caller may end a hold on its own account only if that was placed with the same prefix.
-3. It may end a hold on another's account that is in its favour, unless that closes an account.
+3. It may end a hold on another's account that is in its favour, unless that closes an account, or the right to
+   capture is withheld from it.
 4. It may reverse what it was paid.
 5. A hold from before version 4 has no caller. Rule 3 does not apply to it, and the leader checks rule 2
    (service/hold_owners.py).
@@ -75,4 +76,4 @@ def may_target(access: Mapping[str, Access], caller: str, flags: int, target: Ta
         return is_payee
     if is_theirs(target.debit_account, prefix):
         return not target.by or prefix_of(target.by, access) == prefix
-    return is_payee and bool(target.by) and not target.flags & CLOSING
+    return is_payee and bool(target.by) and not target.flags & CLOSING and "capture" not in access[caller].withheld

@@ -6,7 +6,7 @@ amount is an integer, the ledger says whether it is valid.
 """
 
 from enum import IntEnum, IntFlag
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
@@ -43,6 +43,8 @@ ACTS: Final = "raftpay acts"
 
 # Checked on decoding rather than by a result: a negative number has no meaning in these fields.
 Unsigned = Annotated[int, Meta(ge=0)]
+# What can be withheld from a limited payer: to end holds in its favour, and to change the metadata of its accounts.
+Right = Literal["capture", "metadata"]
 
 
 class AccountFlag(IntFlag):
@@ -222,6 +224,7 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
     """What the bearer of a name may do. The ledger only keeps it, so that all nodes go by the same list.
 
     role: the value of an operations.Role; "" once access was taken back. A name is never used again after that.
+        Since version 5, each right that is withheld follows it after " -", as in "payer -capture".
     token: the SHA-256 of the token by which its bearer is known; empty once access was taken back.
     accounts: the prefix of the only account ids that the role is good for; "" for all. Since version 4 it is kept
         when access is taken back, because it tells whose that name's holds are.
@@ -231,6 +234,17 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
     role: str
     token: bytes = b""
     accounts: str = ""
+
+    @property
+    def plain_role(self) -> str:
+        return self.role.partition(" -")[0]
+
+    @property
+    def withheld(self) -> tuple[str, ...]:
+        return tuple(self.role.split(" -")[1:])
+
+    def without(self, *rights: Right) -> "Access":
+        return Access(self.name, " -".join((self.role, *sorted(set(rights)))), self.token, self.accounts)
 
 
 class SetSetting(Struct, frozen=True, array_like=True, tag=8):

@@ -32,7 +32,7 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
-from raftpay.ledger.types import Step, Unsigned
+from raftpay.ledger.types import Right, Step, Unsigned
 from raftpay.operations.recovery import EpochInfo as EpochInfo
 from raftpay.operations.recovery import FollowingInfo as FollowingInfo
 from raftpay.operations.recovery import Opening as Opening
@@ -225,6 +225,12 @@ class NewAccess(Request, frozen=True):
     accounts: str = ""
 
 
+class NarrowAccess(NewAccess, frozen=True):
+    """without: the rights to withhold from a limited payer. Nodes of 0.3.0 reject this field, even if it is empty."""
+
+    without: Annotated[tuple[Right, ...], Meta(max_length=2)] = ()
+
+
 class OldAccess(Request, frozen=True):
     name: str
 
@@ -403,11 +409,12 @@ class Founded(Struct, frozen=True):
 
 
 class AccessInfo(Struct, frozen=True):
-    """What a name in the access list may do. role: "" if its access was taken back. accounts: as in NewAccess."""
+    """What a name in the access list may do. role: "" if it was revoked. accounts, without: as it was granted."""
 
     name: str
     role: str
     accounts: str
+    without: tuple[str, ...] = ()
 
 
 # ---- the table ------------------------------------------------------------------------------------------------------
@@ -565,7 +572,7 @@ class Operations:
     )
     list_access = Query(Question, list[AccessInfo], Role.ADMIN, "The access list.")
     add_access = Write(
-        NewAccess,
+        NarrowAccess,
         Outcome,
         Role.ADMIN,
         "Grants a role to a new name. Replies with the time and a result number.",

@@ -29,7 +29,7 @@ from raftpay.operations import (
     Founded,
     Founders,
     MembersChanged,
-    NewAccess,
+    NarrowAccess,
     NewMember,
     NewUnit,
     OldAccess,
@@ -65,7 +65,7 @@ class Acts:
 
     def _submit(self, call: Call, what: str, change: Operate | Access | None) -> None:
         act = Act(call.caller.name, what, change)
-        self._group_commit.submit(call, check_act(act), is_single=True)
+        self._group_commit.submit(call, check_act(act, f"`{what}`"), is_single=True)
 
     # ---- accounts ---------------------------------------------------------------------------------------------------
 
@@ -88,7 +88,7 @@ class Acts:
 
     # ---- access -----------------------------------------------------------------------------------------------------
 
-    def add_access(self, call: Call, asked: NewAccess) -> None:
+    def add_access(self, call: Call, asked: NarrowAccess) -> None:
         role, accounts = asked.role.value, asked.accounts
         if asked.name == call.caller.name:
             # The access list also limits a certificate of the same name.
@@ -103,8 +103,11 @@ class Acts:
             raise ProtocolError(f"accounts: found {accounts!r} for the role {role}, which uses no accounts")
         if accounts and not is_id(accounts):
             raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
-        what = f"add_access {asked.name} {role} {accounts}".rstrip()
-        self._change_access(call, what, Access(asked.name, role, asked.token, accounts))
+        if asked.without and not (accounts and asked.role is Role.PAYER):
+            raise ProtocolError("without: rights can be withheld only from a payer that is limited to some accounts")
+        entry = Access(asked.name, role, asked.token, accounts).without(*asked.without)
+        what = " without ".join((f"add_access {asked.name} {role} {accounts}".rstrip(), *entry.withheld))
+        self._change_access(call, what, entry)
 
     def remove_access(self, call: Call, asked: OldAccess) -> None:
         if asked.name == call.caller.name:

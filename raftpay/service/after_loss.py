@@ -9,7 +9,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.errors import ProtocolError, TooLargeError
-from raftpay.ledger import BATCH_EVENTS_MAX, Act, Ledger, SetSetting
+from raftpay.ledger import BATCH_EVENTS_MAX, Act, CreateTransactions, Ledger, SetSetting
+from raftpay.ledger.metadata import text_of
 from raftpay.ledger.types import SETTINGS_VERSION, Replay
 from raftpay.operations import LostEvents, Request
 from raftpay.replica.epochs import Epoch
@@ -18,6 +19,7 @@ from raftpay.service.callers import LOCAL, current
 from raftpay.service.calls import FORBIDDEN, Call
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.requests import check_act
+from raftpay.service.weights import heavy_kib
 
 _ADMITTED: Final = "recovery/admitted"
 
@@ -51,4 +53,7 @@ class AfterLoss:
         if request.weight > BATCH_EVENTS_MAX:
             raise TooLargeError(f"steps: found {request.weight} events, expected at most {BATCH_EVENTS_MAX}")
         checked = check_act(request, "`raftpay reconcile --apply`")
-        self._group_commit.submit(call, replace(checked, event_count=request.weight))
+        batches = (step.request for step in asked.steps if isinstance(step.request, CreateTransactions))
+        copied = sum(len(text_of(event.metadata)) * event.weight for batch in batches for event in batch.events)
+        heavy = heavy_kib(checked.size_bytes + copied, request.weight)
+        self._group_commit.submit(call, replace(checked, event_count=request.weight, heavy_kib=heavy))

@@ -79,7 +79,7 @@ def current(caller: Caller, access: Mapping[str, Access]) -> Caller:
 
 @lru_cache(maxsize=4096)
 def _listed(entry: Access) -> Caller:
-    operations = known_client(entry.name, entry.role).operations if entry.role else frozenset()
+    operations = known_client(entry.name, entry.plain_role).operations if entry.role else frozenset()
     return Caller(entry.name, operations, entry.accounts)
 
 

@@ -69,11 +69,19 @@ class LimitedWrites:
         prefix = current(call.caller, self._ledger.access).accounts
         if not prefix:
             self._group_commit.submit(call, request)
-        elif (version := self._group_commit.version) >= CALLERS_VERSION:
+        elif not self.refuses_early(call, request.feature):
             self._take_limited(call, request, prefix)
-        else:
-            # Not left to group commit: if the version rose while it waits there, it would be logged unchecked.
-            call.refuse(UNSUPPORTED, TOO_EARLY.format(request.feature, CALLERS_VERSION, version))
+
+    def refuses_early(self, call: Call, feature: str) -> bool:
+        """Refuses the call unless the ledger knows callers. That is not left to group commit: if the version rose while
+        a request waits there, it would be logged unchecked.
+        """
+        if (version := self._group_commit.version) < CALLERS_VERSION:
+            call.refuse(UNSUPPORTED, TOO_EARLY.format(feature, CALLERS_VERSION, version))
+        elif not self._knows_callers:
+            self._group_commit.sweep()
+            call.refuse(UNAVAILABLE, "the cluster is switching to a new command version; try again")
+        return not call.is_open
 
     def create_transfers(self, call: Call, request: CheckedRequest) -> None:
         access = self._ledger.access
@@ -93,13 +101,12 @@ class LimitedWrites:
             is_heavy = request.event_count > LIGHT_ROWS_MAX
             self._reads.submit_local(call, self._check(call, request, prefix), is_heavy=is_heavy)
             return
-        events, version = transfers_in(request), self._group_commit.version
-        if version >= CALLERS_VERSION:
-            self._group_commit.sweep()
-            call.refuse(UNAVAILABLE, "the cluster is switching to a new command version; try again")
-        elif any(event.target_id and not is_theirs(event.debit_account, prefix) for event in events):
-            what = "a limited token's reversal, or its post or void that names no debit account of its own,"
-            call.refuse(UNSUPPORTED, TOO_EARLY.format(what, CALLERS_VERSION, version))
+        events = transfers_in(request)
+        is_new = any(event.target_id and not is_theirs(event.debit_account, prefix) for event in events)
+        if is_new or self._group_commit.version >= CALLERS_VERSION:
+            self.refuses_early(
+                call, "a limited token's reversal, or its post or void that names no debit account of its own,"
+            )
         elif write := self._claim(call, events, _holds(events, (prefix,)), prefix):
             self._reads.submit_local(write, self._check(write, request, prefix))
 
@@ -145,6 +152,8 @@ class LimitedWrites:
             return (
                 f"somebody else placed the hold {foreign.id!r} with MAKER_ONLY. Only {foreign.by} can post or void it"
             )
+        if foreign is not None and "capture" in access[name].withheld and not is_theirs(foreign.debit_account, prefix):
+            return f"somebody else placed the hold {foreign.id!r}, and this token lacks the right to capture"
         hold_id = "" if foreign is None else foreign.id
         if not hold_id and (old := [target for _, target in targets if target.flags & _PENDING and not target.by]):
             hold_id = yield from foreign_hold(self._ledger, old, prefix, access[name].token)

@@ -159,6 +159,12 @@ class Service:
             )
 
     def _update_account(self, call: Call, asked: operations.AccountUpdate) -> None:
+        entry = self._ledger.access.get(call.caller.name)
+        if entry is not None and "metadata" in entry.withheld:
+            call.refuse(FORBIDDEN, f"{entry.name} was granted access without the right to change an account's metadata")
+            return
+        if entry is not None and entry.accounts and self.writes.refuses_early(call, "metadata"):
+            return
         update = UpdateAccount(asked.account_id[: ID_LENGTH_MAX + 1], asked.metadata, call.caller.recorded_name)
         self.group_commit.submit(call, requests.check_act(update, "metadata"), is_single=True)
 
@@ -261,7 +267,8 @@ def _trial_balance(ledger: Ledger, at: Setting, _: object) -> object:
 
 def _access_list(ledger: Ledger, at: Setting, _: object) -> list[operations.AccessInfo]:
     return [
-        operations.AccessInfo(one.name, one.role, one.accounts if one.role else "") for one in ledger.access.values()
+        operations.AccessInfo(one.name, one.plain_role, one.accounts if one.role else "", one.withheld)
+        for one in ledger.access.values()
     ]
 
 

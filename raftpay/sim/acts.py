@@ -8,7 +8,7 @@ import random
 from typing import Final
 
 from raftpay.ledger import OperatorAction
-from raftpay.operations import NewAccess, Operations, Role
+from raftpay.operations import NarrowAccess, Operations, Role
 from raftpay.sim.clients import Ask
 
 # Of the runs; and in those, of what payers would do.
@@ -31,7 +31,7 @@ class Acts:
             return None
         choice, name = rng.random(), f"p{rng.randrange(_NAMES)}"
         if choice < 0.3:
-            new = NewAccess(name, rng.choice([*Role]), rng.randbytes(32))
+            new = NarrowAccess(name, rng.choice([*Role]), rng.randbytes(32))
             return lambda client: client._ask(Operations.add_access, new)
         if choice < 0.5:
             return lambda client: client.remove_access(name)
