@@ -35,6 +35,8 @@ _BY_ROW: Final = {
 # For each row: as many as the ends of texts take.
 _DENSE_BYTES: Final = 4
 _NO_UUID: Final = "0" * 2 * UUID_BYTES
+_UUID_LINE: Final = np.frombuffer(b"00000000-0000-0000-0000-000000000000 ", np.uint8)
+_UUID_DIGITS: Final = np.flatnonzero(ord("0") == _UUID_LINE)
 _NO_TEXTS: Final[dict[str, Any]] = dict.fromkeys(TRANSFERS.texts, "")
 _NO_FIELDS: Final = dict.fromkeys(TRANSFERS.numbers, Field(0, 0, 0))
 # The columns that have a text for each row, with the sections of the texts and of their ends.
@@ -186,6 +188,9 @@ class Lookup:
         for run in _runs(places):
             first, last = min(run[0], run[-1]), max(run[0], run[-1])
             digits = self._read("ids", first * UUID_BYTES, (last + 1 - first) * UUID_BYTES).hex()
+            if len(run) > _FEW and _NO_UUID not in digits:
+                found += _uuids_of(digits, np.asarray(run) - first)
+                continue
             for place in run:
                 text = digits[32 * (place - first) : 32 * (place - first) + 32]
                 if text == _NO_UUID and self._has_no_id(place):
@@ -312,8 +317,18 @@ def _uuid_of(digits: str) -> str:
     return f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}"
 
 
+def _uuids_of(digits: str, places: Ints) -> list[str]:
+    """The same for those at these places of many."""
+    lines = np.tile(_UUID_LINE, (len(places), 1))
+    lines[:, _UUID_DIGITS] = np.frombuffer(digits.encode(), np.uint8).reshape(-1, 2 * UUID_BYTES)[places]
+    return lines.tobytes().decode().split()
+
+
 def _runs(places: Sequence[int]) -> Iterator[Sequence[int]]:
     """Splits the places into parts whose rows are close together."""
+    if isinstance(places, range) and places and abs(places.step) == 1:
+        yield places
+        return
     start = 0
     for at in range(1, len(places) + 1):
         if at == len(places) or abs(places[at] - places[at - 1]) > _GAP_ROWS:

@@ -1,15 +1,16 @@
 """The ledger's events in their one order: its rows, with each account at the place where it was opened.
 
-Events are made on demand, from the same rows that queries read, so they cost a payment nothing.
+Events are made on demand, from the same rows that queries read, so they cost a payment nothing. Those of
+transfers are made column by column, which keeps the loops in C; notes, acts and expiries are then put in one by one.
 
 Accounts from before command version 4 have no recorded place. Such an account comes before the first row that proves it
 was there: one that names it or a later account, or one that is younger if the account was not imported. No later
 command can change that. Those that no row proves come at the switch to version 4.
 """
 
-from bisect import bisect_left
-from collections import deque
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
+from itertools import accumulate, compress, islice, pairwise
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -17,20 +18,22 @@ from msgspec.structs import replace
 from raftpay.ledger.books import Books
 from raftpay.ledger.cursors import Lineages, Position
 from raftpay.ledger.history import History
+from raftpay.ledger.internal import OWN
 from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.notes import NoteKind, details
-from raftpay.ledger.queries import METADATA_PER_PAGE_MAX, OWN, Queries, is_shown, transaction_of
-from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus
+from raftpay.ledger.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
+from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import BalancedRow
+from raftpay.ledger.sealed import BalancedColumns, BalancedRow
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import ACTS, LOCAL_CALLER, TIME_MAX, AccountFlag, TransferFlag
 
 # The work of a slice, and of a page of which its reader may see little.
-EVENTS_PER_SLICE: Final = 128
+EVENTS_PER_SLICE: Final = 500
 EVENTS_PER_PAGE_MAX: Final = 16_384
 ITEMS_PER_PAGE_MAX: Final = 2048
+_HEAVY_ROWS: Final = 64
 
 _LINKED: Final = int(TransferFlag.LINKED)
 _IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
@@ -83,6 +86,25 @@ class RecordedAct(NamedTuple):
         return words[1] if words[0] in _VERBS else ""
 
 
+class _Chains(NamedTuple):
+    """Consecutive rows from `first` on. ends: the row after each whole chain in them. Most chains are a single row.
+
+    are_shown: only for a reader of some accounts: whether each row may give it an event.
+    """
+
+    first: int
+    columns: BalancedColumns
+    ends: list[int]
+    are_shown: list[bool]
+
+    def between(self, first: int, last: int) -> BalancedColumns:
+        return self.columns.part(first - self.first, last - self.first)
+
+    def end_of(self, row: int) -> int:
+        """Of the chain that has this row, or else of the last."""
+        return self.ends[min(bisect_right(self.ends, row), len(self.ends) - 1)]
+
+
 class Changes:
     """Holds nothing but the books and the ways to read them."""
 
@@ -119,7 +141,7 @@ class Changes:
         return self.start.row <= position.row <= self.extent.row and position.account <= self.extent.account
 
     def is_end(self, position: Position) -> bool:
-        return position.row == self.extent.row and not self._is_account_next(position, ())
+        return position.row == self.extent.row and not self._is_account_next(position, None)
 
     def page(
         self, at: Position, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
@@ -129,20 +151,24 @@ class Changes:
         since: skip those before the first one of this time. While there is none, the page's cursor ends with it.
         """
         lineage, end = lineages.after(sum(at))
-        page = _Page(self, at, timeline=f"{lineage}-", prefix=prefix)
-        chains: deque[list[BalancedRow]] = deque()
-        holds: dict[int, Movement] = {}
+        page = _Page(self, at, lineage=lineage, prefix=prefix)
+        chains: _Chains | None = None
         limit, last = min(limit, ITEMS_PER_PAGE_MAX), sum(at) + EVENTS_PER_PAGE_MAX
         while len(page.items) < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
             if self.is_end(page.at) or page.at == end:
                 break
-            if not chains and page.at.row < self.extent.row:
-                chains = yield from self._chains(page.at.row, limit)
-                holds = yield from self._expired(chains)
-            elif self._is_account_next(page.at, chains[0] if chains else ()):
+            room = min(limit - len(page.items), last - sum(page.at))
+            if chains is None and page.at.row < self.extent.row:
+                # Rows with much metadata fill a page soon, and the rest would be read in vain.
+                count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
+                chains = yield from self._chains(page.at.row, count if prefix or since else min(count, room), prefix)
+            elif chains is None or self._is_account_next(page.at, chains):
                 yield from page.add_accounts()
             else:
-                yield from page.add_rows(chains.popleft(), holds)
+                stop = min(self._next_account_row(page.at), (end or self.extent).row)
+                stop = min(stop, page.reach(chains, room, since)) if stop > page.at.row + 1 else stop
+                yield from page.add_rows(chains, chains.end_of(max(page.at.row, stop - 1)))
+                chains = chains if page.at.row < chains.ends[-1] else None
             if since and page.items and page.items[-1].time >= since:
                 since = 0
             elif since:
@@ -150,30 +176,35 @@ class Changes:
         cursor = lineages.cursor_at(page.at)
         return ChangePage(page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at))
 
-    def _chains(self, first: int, count: int) -> Slices[deque[list[BalancedRow]]]:
-        """Some rows from this one on, as whole chains. Most chains are a single row."""
-        chains: deque[list[BalancedRow]] = deque()
-        chain: list[BalancedRow] = []
-        while not chains:
+    def _chains(self, first: int, count: int, prefix: str) -> Slices[_Chains]:
+        """About so many rows from this one on, with at least one whole chain."""
+        chains = _Chains(first, BalancedColumns(), [], [])
+        while not chains.ends:
             yield
-            last = min(first + (EVENTS_PER_SLICE if chain else min(count, EVENTS_PER_SLICE)), self.extent.row)
+            last = min(first + min(count, EVENTS_PER_SLICE), self.extent.row)
             assert first < last, "the ledger has only whole chains"
-            for row in (yield from self._history.balanced_rows(first, last)):
-                chain.append(row)
-                if not _is_linked(row.movement):
-                    chains.append(chain)
-                    chain = []
-            first = last
+            found = yield from self._history.balanced_columns(first, last)
+            chains.columns.extend(found)
+            chains.ends.extend([row for row, is_linked in enumerate(_links(found), first + 1) if not is_linked])
+            chains.are_shown.extend(self._are_shown(found, prefix) if prefix else ())
+            first, count = last, 2 * count
         return chains
 
-    def _expired(self, chains: deque[list[BalancedRow]]) -> Slices[dict[int, Movement]]:
-        """The holds that expire in these rows, by their own rows."""
-        ids = [chain[0].movement.target_id for chain in chains if chain[0].movement.flags == EXPIRY]
-        found = (yield from self._history.lookup(ids)) if ids else []
-        return {hold.row: hold for hold in found if hold is not None}
+    def _are_shown(self, rows: BalancedColumns, prefix: str) -> list[bool]:
+        ids, debits, credits = self._books.accounts.ids, rows["debit"], rows["credit"]
+        shown = {one for one in dict.fromkeys(debits + credits) if is_shown(ids[one], prefix) or ids[one] == ACTS}
+        sides = zip(debits, credits, rows["flags"], strict=True)
+        return [debit in shown or credit in shown or flags == NOTE for debit, credit, flags in sides]
 
-    def _is_account_next(self, at: Position, chain: Sequence[BalancedRow]) -> bool:
-        """chain: the next rows; none at the end."""
+    def _next_account_row(self, at: Position) -> int:
+        """No account comes before this row."""
+        accounts, switch = self._books.accounts, self._switch
+        if at.account == len(accounts):
+            return self.extent.row
+        return accounts.first_rows[at.account] if switch is not None and at.account >= switch.account else at.row
+
+    def _is_account_next(self, at: Position, chains: _Chains | None) -> bool:
+        """chains: the next rows; None at the end."""
         accounts, account = self._books.accounts, at.account
         if account == len(accounts):
             return False
@@ -184,7 +215,7 @@ class Changes:
         if account and accounts.flags[account - 1] & _LINKED:
             return True
         is_dated = not accounts.flags[account] & _IMPORTED_ACCOUNT and not accounts.ids[account].startswith(OWN)
-        for row in chain:
+        for row in chains.between(at.row, chains.end_of(at.row)).rows() if chains else ():
             named, time = max(row.movement.debit, row.movement.credit), row.movement.timestamp
             if accounts.ids[row.movement.debit] == ACTS:
                 act = RecordedAct.of(row.movement.id, row.movement.reference)
@@ -194,24 +225,27 @@ class Changes:
         return False
 
 
-def _is_linked(row: Movement) -> bool:
-    """Whether the next row belongs with it. The note of a transaction follows its last leg."""
-    return bool(row.flags & _LINKED or (row.transaction_id and row.flags != NOTE))
+def _links(rows: BalancedColumns) -> list[bool]:
+    """For each, whether the next row belongs with it. The note of a transaction follows its last leg."""
+    flags, transactions = rows["flags"], rows["transaction_id"]
+    if not any(flags) and not any(transactions):
+        return [False] * len(rows)
+    return [bool(bits & _LINKED or (id_ and bits != NOTE)) for bits, id_ in zip(flags, transactions, strict=True)]
 
 
 class _Page:
     """A page being filled. at: after the last event, shown or not. size: the characters of metadata in it."""
 
-    def __init__(self, changes: Changes, at: Position, *, timeline: str, prefix: str) -> None:
+    def __init__(self, changes: Changes, at: Position, *, lineage: str, prefix: str) -> None:
         self._accounts, self._history, self._queries = changes._books.accounts, changes._history, changes._queries
-        self._first_row, self._timeline, self._prefix = changes.start.row, timeline, prefix
+        self._first_row, self._lineage, self._prefix = changes.start.row, lineage, prefix
         self._changes = changes
         self.at, self.size = at, 0
         self.items: list[Change] = []
 
     @property
     def cursor(self) -> str:
-        return f"{self._timeline}{self.at.row}-{self.at.account}"
+        return f"{self._lineage}-{self.at.row}-{self.at.account}"
 
     @property
     def _sequence(self) -> int:
@@ -230,23 +264,70 @@ class _Page:
                 yield
         self._end_chain()
 
-    def add_rows(self, chain: Sequence[BalancedRow], holds: dict[int, Movement]) -> Slices[None]:
-        for count, row in enumerate(chain, 1):
-            movement = row.movement
-            self.at = Position(self.at.row + 1, self.at.account)
-            if movement.flags == NOTE:
-                change = (yield from self._transaction(movement, chain)) if movement.id else self._alteration(movement)
-            elif self._accounts.ids[movement.debit] == ACTS:
-                change = self._act(movement)
-            else:
-                movement = holds[movement.link] if movement.flags == EXPIRY else movement
-                change = self._move(row, movement)
-            if change is not None:
-                self.items.append(change)
-                self.size += len(movement.metadata)
-            if not count % EVENTS_PER_SLICE:
+    def reach(self, chains: _Chains, room: int, since: int) -> int:
+        """The row before which to stop, with room for so many more events."""
+        start, columns = self.at.row - chains.first, chains.columns
+        if since:
+            # Whole chains that are too early, or else one. Notes and acts may be younger than their rows say.
+            acts, early = self._accounts.rows.get(ACTS), start
+            times, flags, debits = columns["timestamp"], columns["flags"], columns["debit"]
+            while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != acts:
+                early += 1
+            whole = bisect_right(chains.ends, chains.first + early)
+            return chains.ends[whole - 1] if whole else self.at.row
+        if self._prefix:
+            # Only the rows that it may see take room.
+            shown = compress(range(1, len(columns) + 1), chains.are_shown[start:])
+            room = next(islice(shown, room - 1, None), len(columns))
+        sizes = [*accumulate(map(len, columns["metadata"][start : start + room]))]
+        if EXPIRY in columns["flags"][start : start + room]:
+            room = min(room, _HEAVY_ROWS)  # They bring the metadata of their holds.
+        return self.at.row + min(room, bisect_left(sizes, METADATA_PER_PAGE_MAX - self.size) + 1)
+
+    def add_rows(self, chains: _Chains, last: int) -> Slices[None]:
+        """Adds those before this row, which ends a chain."""
+        count, before = len(self.items), self._sequence - self.at.row + 1
+        while self.at.row < last:
+            stop = min(last, self.at.row + EVENTS_PER_SLICE)
+            rows = chains.between(self.at.row, stop)
+            if self._prefix:
+                are_shown = chains.are_shown[self.at.row - chains.first : stop - chains.first]
+                rows = BalancedColumns([*compress(cells, are_shown)] for cells in rows.all)
+            self.items += yield from self._events(rows)
+            self.size += sum(map(len, rows["metadata"]))
+            self.at = Position(stop, self.at.account)
+            if stop < last:
                 yield
-        self._end_chain()
+        if self._prefix:
+            ends = [chains.end_of(change.sequence - before) for change in self.items[count:]]
+            for place, (end, following) in enumerate(pairwise([*ends, 0]), count):
+                if end != following and self.items[place].is_linked:
+                    self.items[place] = replace(self.items[place], is_linked=False)
+
+    def _events(self, columns: BalancedColumns) -> Slices[list[Change]]:
+        moves, acts = self._moves(columns), self._accounts.rows.get(ACTS)
+        if {NOTE, EXPIRY}.isdisjoint(columns["flags"]) and (acts is None or acts not in columns["debit"]):
+            return moves
+        rows, events = columns.rows(), list[Change | None]()
+        expired = [row.movement.target_id for row in rows if row.movement.flags == EXPIRY]
+        holds = {hold.row: hold for hold in (yield from self._history.lookup(expired)) if hold} if expired else {}
+        for place, (row, move) in enumerate(zip((row.movement for row in rows), moves, strict=True)):
+            if row.flags == EXPIRY:
+                events.append(replace(move, transfer=self._queries.record_of(holds[row.link], "expired")))
+                self.size += len(holds[row.link].metadata)
+            elif row.flags != NOTE:
+                events.append(self._act(row, move) if row.debit == acts else move)
+            elif not row.id:
+                events.append(self._alteration(row, move))
+            elif row.link < self.at.row:  # It began in another slice, or the reader has resumed between two legs.
+                legs = yield from self._history.balanced_rows(row.link, row.row)
+                records = [self._queries.record_of(leg.movement, _KINDS[leg.movement.flags & KINDS][1]) for leg in legs]
+                events.append(self._transaction(row, move, legs, records))
+            else:
+                first = bisect_left(columns["row"], row.link)
+                records = [leg.transfer for leg in moves[first:place] if leg.transfer is not None]
+                events.append(self._transaction(row, move, rows[first:place], records))
+        return [event for event in events if event is not None]
 
     def _end_chain(self) -> None:
         """A reader that is not shown the last event of a chain must not wait for it."""
@@ -278,40 +359,36 @@ class _Page:
             currency=now.currency,
         )
 
-    def _move(self, row: BalancedRow, shown: Movement) -> Change | None:
-        """shown: the row itself, or the hold that expires in it."""
-        movement, ids = row.movement, self._accounts.ids
-        balances = {
-            account_id: BalanceRecord(movement.timestamp, *after, movement.id)
-            for account_id, after in ((ids[movement.debit], row.debit), (ids[movement.credit], row.credit))
-            if is_shown(account_id, self._prefix)
-        }
-        if not balances:
-            return None
-        kind, status = _KINDS[movement.flags & KINDS]
-        transfer = self._queries.record_of(shown, status)
-        return Change(
-            self._sequence,
-            self.cursor,
-            kind,
-            movement.timestamp,
-            movement.caller,
-            transfer,
-            balances,
-            _is_linked(movement),
+    def _moves(self, rows: BalancedColumns) -> list[Change]:
+        """The event of each row, if it is a transfer. For other rows it has the sequence and the cursor."""
+        ids, times, callers, flags = rows["id"], rows["timestamp"], rows["caller"], rows["flags"]
+        names, currencies = self._accounts.ids, self._accounts.currencies
+        debits, credits = [names[one] for one in rows["debit"]], [names[one] for one in rows["credit"]]
+        kinds = [_KINDS[bits & KINDS] for bits in flags]
+        records = map(
+            TransferRecord,
+            *(ids, debits, credits, rows["amount"], [currencies[one] for one in rows["debit"]], rows["code"]),
+            *(rows["reference"], flags, rows["target_id"], rows["timeout_s"], times, [status for _, status in kinds]),
+            *([pairs_of(text) if text else {} for text in rows["metadata"]], callers, rows["transaction_id"]),
         )
+        debited, credited = (map(BalanceRecord, times, *side, ids) for side in (rows.all[-8:-4], rows.all[-4:]))
+        sides = zip(debits, debited, credits, credited, strict=True)
+        balances = [{debit: dr, credit: cr} for debit, dr, credit, cr in sides]
+        if prefix := self._prefix:
+            balances = [{name: one for name, one in both.items() if is_shown(name, prefix)} for both in balances]
+        before, head, tail = self._sequence - self.at.row + 1, f"{self._lineage}-", f"-{self.at.account}"
+        places = [row + before for row in rows["row"]], [f"{head}{row + 1}{tail}" for row in rows["row"]]
+        return list(map(Change, *places, [kind for kind, _ in kinds], times, callers, records, balances, _links(rows)))
 
-    def _transaction(self, note: Movement, chain: Sequence[BalancedRow]) -> Slices[Change | None]:
-        legs = chain[:-1]
-        if chain[0].movement.row != note.link:  # The reader has resumed between two legs.
-            legs = yield from self._history.balanced_rows(note.link, note.row)
-        records = [self._queries.record_of(leg.movement, _KINDS[leg.movement.flags & KINDS][1]) for leg in legs]
+    def _transaction(
+        self, note: Movement, move: Change, legs: Sequence[BalancedRow], records: Sequence[TransferRecord]
+    ) -> Change | None:
         whole = transaction_of(note, legs, records, self._prefix)
         if whole is None:
             return None
         return Change(
-            self._sequence,
-            self.cursor,
+            move.sequence,
+            move.cursor,
             "transaction.made",
             note.timestamp,
             note.caller,
@@ -319,13 +396,13 @@ class _Page:
             transaction=whole,
         )
 
-    def _alteration(self, note: Movement) -> Change | None:
+    def _alteration(self, note: Movement, move: Change) -> Change | None:
         account_id, found = self._accounts.ids[note.debit], details(note)
         if not is_shown(account_id, self._prefix):
             return None
         return Change(
-            self._sequence,
-            self.cursor,
+            move.sequence,
+            move.cursor,
             _NOTE_KINDS[NoteKind(note.code)],
             found.time,
             note.caller,
@@ -335,9 +412,9 @@ class _Page:
             metadata=pairs_of(note.metadata) if note.code == NoteKind.METADATA else None,
         )
 
-    def _act(self, row: Movement) -> Change | None:
+    def _act(self, row: Movement, move: Change) -> Change | None:
         act = RecordedAct.of(row.id, row.reference)
-        change = Change(self._sequence, self.cursor, "admin.acted", act.time, act.by, act=act.what)
+        change = Change(move.sequence, move.cursor, "admin.acted", act.time, act.by, act=act.what)
         # Since the switch, a note has said the same.
         switch = self._changes._switch
         if not act.account_id or (switch is not None and row.row >= switch.row):

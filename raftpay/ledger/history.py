@@ -19,7 +19,16 @@ from raftpay.ledger.pendings import status_after
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.recent import RecentHistory
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, FailedId, RowQuery, SealedHistory, Targeting
+from raftpay.ledger.sealed import (
+    AccountRow,
+    AccountRows,
+    BalancedColumns,
+    BalancedRow,
+    FailedId,
+    RowQuery,
+    SealedHistory,
+    Targeting,
+)
 from raftpay.ledger.searching import search
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, VOID
@@ -57,9 +66,9 @@ class NothingSealed:
         yield from ()
         return ()
 
-    def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
+    def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         yield from ()
-        return ()
+        return BalancedColumns()
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         yield from ()
@@ -243,12 +252,15 @@ class History:
 
     def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
         """All rows [first, last), expiries included."""
-        found: list[BalancedRow] = []
+        return (yield from self.balanced_columns(first, last)).rows()
+
+    def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
+        found = BalancedColumns()
         for part, is_sealed in self._parts(RowQuery(first, last, last - first)):
             if is_sealed:
-                found += yield from self._sealed.balanced_rows(part.first, part.last)
+                found.extend((yield from self._sealed.balanced_columns(part.first, part.last)))
             else:
-                found += self._recent.balanced_rows(part.first, part.last)
+                found.extend(self._recent.balanced_columns(part.first, part.last))
         return found
 
     def _parts(self, query: RowQuery) -> Iterator[tuple[RowQuery, bool]]:

@@ -1,21 +1,30 @@
 """Queries on the rows in memory, with the same interface as the sealed ones. history.py joins the two."""
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterator
+from typing import Final
 
 from raftpay.ledger.books import Books
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, Balances, RowQuery
-from raftpay.ledger.transfers import EXPIRY, NOTE, Block
+from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedColumns, Balances, RowQuery
+from raftpay.ledger.transfers import EXPIRY, NOTE, Block, balance_change
 
 _NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
+# Balances in the middle of an account's history are slow to find. So those at the end of a read are kept for the next:
+# for so many readers, of so many accounts, and for a read that begins within so many rows.
+_WALKS_MAX: Final = 4
+_WALK_ACCOUNTS_MAX: Final = 16_384
+_WALK_ROWS_MAX: Final = 2048
 
 
 class RecentHistory:
-    """Rows from the base on. The answers mean the same as in SealedHistory. Holds nothing but the books."""
+    """Rows from the base on. The answers mean the same as in SealedHistory."""
 
     def __init__(self, books: Books) -> None:
         self._books = books
+        # A row, and the balances of some accounts before it.
+        self._walks: deque[tuple[int, dict[int, Balances]]] = deque(maxlen=_WALKS_MAX)
 
     def end_before(self, time: int) -> int | None:
         """The row after the last one with a timestamp before `time`; None if there is none. Requires ascending
@@ -37,21 +46,55 @@ class RecentHistory:
                 found.append(block.movement(offset))
         return found
 
-    def balanced_rows(self, first: int, last: int) -> list[BalancedRow]:
-        # Backwards, because near the end most accounts can start from their current balances.
-        found: list[BalancedRow] = []
-        known: dict[int, Balances] = {}
-        for block, offset in self._books.transfers.places(reversed(range(first, last))):
-            row, (pending, posted) = block.movement(offset), block.change(offset)
-            if row.flags == NOTE:
-                found.append(BalancedRow(row, _NOT_ASKED_FOR, _NOT_ASKED_FOR))
+    def balanced_columns(self, first: int, last: int) -> BalancedColumns:
+        found, known = BalancedColumns(), self._known_before(first, min(_WALK_ROWS_MAX, 32 * (last - first)))
+        found["row"].extend(range(first, last))
+        for block, span in self._spans(first, last):
+            for cells, stored in zip(found.all[1:], block.all, strict=False):
+                cells.extend(stored[span])
+        balances: list[int] = []
+        for row, (debit, credit, flags, amount, reserved) in enumerate(self._moves(first, last), first):
+            if flags == NOTE:
+                balances += 2 * _NOT_ASKED_FOR
                 continue
-            debit = known.get(row.debit) or self._balances_after(row.debit, row.row)
-            credit = known.get(row.credit) or self._balances_after(row.credit, row.row)
-            known[row.debit] = debit[0] - pending, debit[1] - posted, debit[2], debit[3]
-            known[row.credit] = credit[0], credit[1], credit[2] - pending, credit[3] - posted
-            found.append(BalancedRow(row, debit, credit))
-        return found[::-1]
+            pending, posted = balance_change(flags, amount, reserved) if flags else (0, amount)
+            b = known.get(debit)
+            b = known[debit] = (b[0] + pending, b[1] + posted, b[2], b[3]) if b else self._balances_after(debit, row)
+            balances += b
+            b = known.get(credit)
+            b = known[credit] = (b[0], b[1], b[2] + pending, b[3] + posted) if b else self._balances_after(credit, row)
+            balances += b
+        found.all[-8:] = [balances[place::8] for place in range(8)]
+        if len(known) <= _WALK_ACCOUNTS_MAX:
+            self._walks.append((last, known))
+        return found
+
+    def _known_before(self, row: int, distance_max: int) -> dict[int, Balances]:
+        """Takes the nearest walk, and moves it to this row."""
+        near = [(abs(at - row), n) for n, (at, _) in enumerate(self._walks) if at >= self._books.transfers.base]
+        if not near or min(near)[0] > distance_max:
+            return {}
+        at, known = self._walks[min(near)[1]]
+        del self._walks[min(near)[1]]
+        sign = 1 if at < row else -1
+        for debit, credit, flags, amount, reserved in self._moves(min(at, row), max(at, row)):
+            pending, posted = (0, 0) if flags == NOTE else balance_change(flags, sign * amount, sign * reserved)
+            if b := known.get(debit):
+                known[debit] = b[0] + pending, b[1] + posted, b[2], b[3]
+            if b := known.get(credit):
+                known[credit] = b[0], b[1], b[2] + pending, b[3] + posted
+        return known
+
+    def _spans(self, first: int, last: int) -> Iterator[tuple[Block, slice]]:
+        while first < last:
+            block = self._books.transfers.block_of(first)
+            yield block, slice(first - block.first, last - block.first)
+            first = block.end
+
+    def _moves(self, first: int, last: int) -> Iterator[tuple[int, ...]]:
+        for block, span in self._spans(first, last):
+            columns = block.debits, block.credits, block.flags, block.amounts, block.target_amounts
+            yield from zip(*(cells[span] for cells in columns), strict=True)
 
     def _balances_after(self, account: int, row: int) -> Balances:
         rows = self._books.histories.rows[account]

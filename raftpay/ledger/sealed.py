@@ -16,8 +16,8 @@ simplest possible implementation.
 """
 
 from array import array
-from collections.abc import Mapping, Sequence
-from typing import Protocol
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
@@ -118,6 +118,33 @@ class BalancedRow(Struct, frozen=True, gc=False):
     credit: Balances
 
 
+class BalancedColumns:
+    """The same for many rows. all: a list for each field of Movement, then for each of the eight balances."""
+
+    def __init__(self, columns: Iterable[list[Any]] | None = None) -> None:  # Any: numbers or texts
+        self.all = [[] for _ in range(len(_FIELDS) + 8)] if columns is None else list(columns)
+
+    def __len__(self) -> int:
+        return len(self.all[0])
+
+    def __getitem__(self, field: str) -> list[Any]:
+        return self.all[_FIELDS[field]]
+
+    def extend(self, later: "BalancedColumns") -> None:
+        for own, cells in zip(self.all, later.all, strict=True):
+            own.extend(cells)
+
+    def part(self, start: int, stop: int) -> "BalancedColumns":
+        return self if (start, stop) == (0, len(self)) else BalancedColumns([cells[start:stop] for cells in self.all])
+
+    def rows(self) -> list[BalancedRow]:
+        debits, credits = zip(*self.all[-8:-4], strict=True), zip(*self.all[-4:], strict=True)
+        return list(map(BalancedRow, map(Movement, *self.all[:-8]), debits, credits))
+
+
+_FIELDS: Final = {name: place for place, name in enumerate(Movement.__struct_fields__)}
+
+
 class AccountRows(Struct, frozen=True):
     """An answer about one account.
 
@@ -168,7 +195,7 @@ class SealedHistory(Protocol):
         A keyed query with a limit of 0 finds nothing, but reads ahead for the same query with a limit.
         """
 
-    def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
+    def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         """All rows [first, last), expiries included. The ledger asks for a few hundred at most."""
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:

@@ -101,7 +101,9 @@ def check_rows(pair: SideBySide) -> None:
         query, currencies = pair.query(of_account=False), pair.maker.books.currencies
         assert at_once(pair.files.rows(query, currencies)) == at_once(pair.plain.rows(query, currencies)), query
     first, last = query.first, min(query.last, query.first + 100)
-    assert at_once(pair.files.balanced_rows(first, last)) == at_once(pair.plain.balanced_rows(first, last))
+    assert (
+        at_once(pair.files.balanced_columns(first, last)).all == at_once(pair.plain.balanced_columns(first, last)).all
+    )
     for count in (3, 40):
         rows, end = pair.dice.sample(range(query.last + 1), min(query.last, count)), query.last
         assert at_once(pair.files.targeting(rows, end=end)) == at_once(pair.plain.targeting(rows, end=end))

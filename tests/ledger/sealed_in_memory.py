@@ -6,11 +6,13 @@ from collections.abc import Iterator, Sequence
 from operator import eq
 from typing import TypeVar
 
+from msgspec.structs import astuple
+
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import (
     AccountRow,
     AccountRows,
-    BalancedRow,
+    BalancedColumns,
     Balances,
     FailedId,
     RowQuery,
@@ -115,7 +117,7 @@ class SealedInMemory:
         found = [movement for movement in ordered(span, query) if self._is_wanted(movement, query)]
         return found[: query.limit]
 
-    def balanced_rows(self, first: int, last: int) -> Slices[list[BalancedRow]]:
+    def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         yield
 
         def after(account: int, movement: Movement) -> Balances:
@@ -123,7 +125,8 @@ class SealedInMemory:
             return past[-1] if past else (0, 0, 0, 0)
 
         span = self.movements[first - self.first : last - self.first]
-        return [BalancedRow(row, after(row.debit, row), after(row.credit, row)) for row in span]
+        rows = [(*astuple(row), *after(row.debit, row), *after(row.credit, row)) for row in span]
+        return BalancedColumns(map(list, zip(*rows, strict=True)) if rows else None)
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
         yield
