@@ -12,6 +12,7 @@ from typing import Final, overload
 import msgspec
 
 from raftpay.archive.chain import Manifest
+from raftpay.archive.files import try_open_derived
 from raftpay.archive.lookup import LookupHeader
 from raftpay.archive.pages import CONTENT_BYTES, PAGE_BYTES, Paged, PagedFile
 from raftpay.errors import CorruptionError
@@ -66,9 +67,8 @@ class Catalog(msgspec.Struct, frozen=True, array_like=True):
 
 def read_catalog(disk: Disk, name: str) -> Catalog | None:
     """None if it is missing, corrupt or of another version."""
-    if not disk.exists(name):
+    if (file := try_open_derived(disk, name)) is None:
         return None
-    file = disk.open(name)
     try:
         data = PagedFile(file).read(file.size() // PAGE_BYTES * CONTENT_BYTES, 0)
     except CorruptionError:

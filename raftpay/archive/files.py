@@ -1,12 +1,13 @@
 """Files of the archive: written whole (storage/files.py), then read back. This module does not know what they mean."""
 
+import errno
 import hashlib
 from collections.abc import Iterable
 from typing import Final
 
-from raftpay.errors import CorruptionError
+from raftpay.errors import CorruptionError, StorageError
 from raftpay.storage.background import Steps
-from raftpay.storage.disk import Disk
+from raftpay.storage.disk import Disk, DiskFile
 from raftpay.storage.files import read_whole, write_file
 from raftpay.storage.state_files import StateFile
 
@@ -46,3 +47,13 @@ def state_file(disk: Disk, name: str) -> StateFile:
     """Describes a file that is here."""
     data = read_whole(disk, name)
     return StateFile(name, len(data), sha256(data))
+
+
+def try_open_derived(disk: Disk, name: str) -> DiskFile | None:
+    """None if it is missing or cannot be opened, as after a copy by another user: it is made again then."""
+    try:
+        return disk.open(name) if disk.exists(name) else None
+    except StorageError as error:
+        if getattr(error.__cause__, "errno", None) in (errno.EACCES, errno.EIO, errno.EISDIR, errno.ELOOP):
+            return None
+        raise

@@ -22,6 +22,7 @@ import numpy as np
 
 from raftpay.archive.chain import Manifest
 from raftpay.archive.columns import SegmentColumns
+from raftpay.archive.files import try_open_derived
 from raftpay.archive.keys import Bounds, Hasher, Kind, Packed, places_within, widest
 from raftpay.archive.pages import PAGE_BYTES, PageDamagedError
 from raftpay.archive.reading import Reading
@@ -217,7 +218,8 @@ class Index:
         self._append()
 
     def _head(self, span: range) -> Head | None:
-        file = self._disk.open(run_name(span))
+        if not span or (file := try_open_derived(self._disk, run_name(span))) is None:
+            return None
         try:
             head = read_head(file)
             is_whole = (head.first, head.last, file.size()) == (span[0], span[-1], Layout(head).pages * PAGE_BYTES)
@@ -242,7 +244,7 @@ class Index:
         More segments follow at once, so merges skip every other level. `work` does those that are left in the end.
         """
         span = range(self.segments, self.segments + 1)
-        head = self._head(span) if self._disk.exists(run_name(span)) else None
+        head = self._head(span)
         if head is None or (head.digest, head.seed) != (manifest.digest, self.hasher.seed):
             return False
         yield from self._added(head, self.fan_in**2)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, TypeVar
 
 from raftpay import native
+from raftpay.archive.files import try_open_derived
 from raftpay.ledger.slices import Answer, Slices, waited
 from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, RealFile
 
@@ -67,9 +68,7 @@ class Reading:
     def open(self, disk: Disk, name: str) -> DiskFile | None:
         """None if there is no such file."""
         self.before_waiting()
-        if not disk.exists(name):
-            return None
-        file = disk.open(name)
+        file = try_open_derived(disk, name)
         if isinstance(file, RealFile):
             file.expect_random_reads()
         return file

@@ -9,8 +9,9 @@ from collections.abc import Iterator, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from raftpay.archive.chain import FOLDER, Manifest, file_name, lookup_of, read_about, segments_in
+from raftpay.archive.chain import FOLDER, Manifest, file_name, lookup_name, lookup_of, read_about, segments_in
 from raftpay.archive.columns import TRANSFERS, Columns, SegmentColumns, genesis, moves_of, tables_of
+from raftpay.archive.files import try_open_derived
 from raftpay.archive.lookup import LookupHeader, read_header
 from raftpay.archive.parquet import Rows, Store
 from raftpay.errors import CorruptionError
@@ -60,12 +61,12 @@ class Shelf:
         return read_about(name, self._store.about(name, read_whole(self._disk, name)))
 
     def header(self, name: str) -> LookupHeader | None:
-        """The header of a lookup file; None if the file is missing or corrupt."""
-        if not self._disk.exists(name):
+        """The header of a lookup file; None if the file is missing, corrupt, or a copy of another segment's."""
+        if (file := try_open_derived(self._disk, name)) is None:
             return None
-        file = self._disk.open(name)
         try:
-            return read_header(file)[0]
+            found = read_header(file)[0]
+            return found if lookup_name(found.manifest) == name else None
         except CorruptionError:
             return None
         finally:

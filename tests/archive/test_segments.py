@@ -2,6 +2,8 @@
 
 from array import array
 from collections.abc import Callable
+from contextlib import closing
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -21,6 +23,7 @@ from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import Cells
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.ledger.slices import at_once
+from raftpay.storage.disk import RealDisk
 from raftpay.storage.files import read_whole
 from raftpay.storage.sim_disk import PowerLossError, SimDisk
 from raftpay.storage.state_files import with_listed
@@ -252,6 +255,31 @@ def test_derived_files_that_are_lost_are_made_again() -> None:
     wanted = [id_ for segment in rows for id_ in segment.cells.ids[:] + segment.failed if id_]
     assert at_once(SealedFiles(archive).find(wanted)).keys() == set(wanted)
     assert [name for name in disk.list("index") if name.endswith(".lookup")]
+
+
+class WithCatalogs(Archive):
+    list_segments = 2
+
+
+@pytest.mark.parametrize("kind", [Archive, WithCatalogs])
+def test_no_derived_file_keeps_the_archive_from_opening(kind, tmp_path) -> None:
+    rows, ours, theirs = segments(7, 4, 4, 4), tmp_path / "ours", tmp_path / "theirs"
+    for path, history in ((ours, rows), (theirs, segments(8, 4, 4))):
+        path.mkdir()
+        with closing(kind.open(RealDisk(path), CLUSTER, PLAIN)) as archive:
+            for segment in history:
+                run(archive.seal(segment))
+    wanted = [id_ for segment in rows for id_ in segment.cells.ids[:] + segment.failed if id_]
+    contents = [file.read_bytes() for file in sorted(tmp_path.glob("*/index/*"))]
+
+    for file, content in product(sorted(ours.glob("index/*")), [b"", contents[0][:100], *contents, None]):
+        file.unlink(missing_ok=True)
+        if content is None:
+            file.symlink_to(tmp_path)  # Not even root can open this.
+        else:
+            file.write_bytes(content)
+        with closing(kind.open(RealDisk(ours), CLUSTER, PLAIN)) as archive:
+            assert (archive.segments, at_once(SealedFiles(archive).find(wanted)).keys()) == (3, set(wanted)), file.name
 
 
 def test_fetched_segments_count_once_they_are_taken_in() -> None:
