@@ -1,7 +1,6 @@
 """`raftpay audit`: what controllers and admins have done."""
 
 from collections.abc import Iterator
-from itertools import takewhile
 
 import click
 import msgspec
@@ -40,8 +39,8 @@ def audit(settings: Settings, begin: str | None, end: str | None, limit: int) ->
 
         def within(query: AccountQuery) -> Iterator[Entry]:
             entries = map(_entry, client.iter_account_transfers(query))
-            since = takewhile(lambda entry: entry.timestamp >= asked.first, entries)
-            return (entry for entry in since if entry.timestamp <= asked.last)
+            # Those that `raftpay reconcile --apply` has brought back are older than their place.
+            return (entry for entry in entries if asked.first <= entry.timestamp <= asked.last)
 
         entries, has_more = collect(within, AccountQuery(ACTS, newest_first=True), limit)
     value = {"acts": msgspec.to_builtins(entries), "has_more": has_more}
