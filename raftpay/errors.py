@@ -23,6 +23,7 @@ RaftpayError
 │   ├── MembershipError      a membership change that is impossible, or not possible now
 │   ├── ClockError           the members' clocks allow no time for a command
 │   └── EngineStoppedError   the engine met a fatal error
+│       └── EntryFailedError  applying a committed entry raised an exception
 └── ClientError              what a caller of the client library sees
     ├── NotCommitted         no attempt of this client took effect: safe to send again
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
@@ -144,6 +145,22 @@ class ClockError(RaftError):
 
 class EngineStoppedError(RaftError):
     """The engine stopped after a fatal error, such as a failed apply or a conflict below the commit index."""
+
+
+class EntryFailedError(EngineStoppedError):
+    """Applying a committed entry raised an exception, which is a bug. cause: its type and its place in the code."""
+
+    def __init__(self, index: int, payload: bytes, error: Exception) -> None:
+        self.index, self.payload, self.cause = index, payload, type(error).__name__
+        trace = error.__traceback__
+        while trace is not None:
+            code, line, trace = trace.tb_frame.f_code, trace.tb_lineno, trace.tb_next
+            self.cause = f"{type(error).__name__} in {code.co_name} ({code.co_filename.rpartition('/')[2]}:{line})"
+        super().__init__(
+            f"entry {index} could not be applied: {str(error) or 'an exception without a message'}, {self.cause}. "
+            "If every node fails there, keep their data directories: `raftpay recover plan`, `restore` and `reconcile` "
+            f"stop before it with --to-index {index - 1}"
+        )
 
 
 class ClientError(RaftpayError):

@@ -4,12 +4,13 @@ import shlex
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import click
+import msgspec
 from rich.table import Table
 
 from raftpay.client import Client
@@ -25,6 +26,7 @@ from raftpay.recovery.reconciling import LostFiles, Summary
 from raftpay.recovery.reconciling import reconcile as compare
 from raftpay.recovery.survivors import survey, surviving_books
 from raftpay.recovery.undoing import Undoing
+from raftpay.replica.failed_entries import events_in
 from raftpay.storage.restore_point import read_restore_point
 from raftpay_cli.amounts import show
 from raftpay_cli.backup import identity_option
@@ -35,6 +37,7 @@ from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, moment, say, table
 from raftpay_cli.reconcile_apply import Mode, apply
 from raftpay_cli.settings import Settings
+from raftpay_cli.unapplied import to_index_option, unapplied_tables
 
 _SIZES: Final = WindowSizes()
 # Ids in a cell of the table; JSON has more of them.
@@ -56,6 +59,7 @@ _NAMED: Final = 3
     metavar="HEX",
     help="Which cluster in the backup target, as `backup list` shows it.  [default: the one that was restored]",
 )
+@to_index_option
 @click.option(
     "--new",
     type=click.Path(path_type=Path, file_okay=False, exists=True),
@@ -135,13 +139,14 @@ def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields 
         if asked.apply and isinstance(now.books, Client):
             until = TIME_MAX if read.is_of_majority else read.complete_until
             choices = Choices(certain_until=until, now_ns=now_ns, undoing=undo, include=asked.include, skip=asked.skip)
-            return apply(settings, read.replica, now.books, choices, Mode(asked.yes, asked.dry_run, asked.keep_going))
+            return apply(settings, read, now.books, choices, Mode(asked.yes, asked.dry_run, asked.keep_going))
         found = compare(old, now.books, certain_until=read.complete_until, now_ns=now_ns, files=files, undoing=undoing)
         refusals = [] if is_unnamed else [*_about_refusals(asked, read, now.books, _cluster_options(settings))]
     code = ExitCode.OK if found.is_good else ExitCode.REFUSED
     if files is not None:
         settings.settle("The ledgers were compared, and the files are written.", code)
-    emit(_value(found), is_json=settings.is_json, table=lambda: _tables(found))
+    value = {**_value(found), "unapplied": msgspec.to_builtins(read.unapplied)}
+    emit(value, is_json=settings.is_json, table=lambda: [*_tables(found), *unapplied_tables(read.unapplied)])
     advice = _name_the_mistakes(suspicion, files) if is_unnamed else _advice(files, _cluster_options(settings))
     for line in (*refusals, *(() if found.is_good else advice)):
         say(line)
@@ -155,6 +160,7 @@ class _Asked:
     olds: tuple[str, ...]
     identity: Path | None
     founding: str | None
+    to_index: int | None
     new: Path | None
     file: Path | None
     mistakes: tuple[str, ...]
@@ -186,7 +192,7 @@ def _about_refusals(asked: _Asked, old: Rebuilt, new: Books, options: Sequence[s
         return
     if count := sum(1 for _ in lost_refusals(old.replica.ledger, old.replica.archive, new)):
         yield f"Refused ids are missing ({count:,}): a repeat would be paid after all. --apply brings them back."
-        named = [("--identity", asked.identity), ("--founding", asked.founding)]
+        named = [("--identity", asked.identity), ("--founding", asked.founding), ("--to-index", asked.to_index)]
         named += [*(("--old", one) for one in asked.olds), *(("--mistake", one) for one in asked.mistakes)]
         words = [f"{option}={value}" for option, value in named if value] + ["--no-mistake"] * asked.no_mistake
         if asked.file is not None:
@@ -260,7 +266,7 @@ def _books(asked: _Asked, now: _Recovered) -> Iterator[Rebuilt]:
     """The old ones. A backup target may have the new books too."""
     olds, founding_id = asked.olds, now.origin_id if asked.founding is None else founding_number(asked.founding)
     if not any("://" in old for old in olds):
-        with surviving_books(survey([Path(old) for old in olds]), _SIZES) as books:
+        with surviving_books(survey([Path(old) for old in olds]), _SIZES, to_index=asked.to_index) as books:
             yield books
         return
     if len(olds) > 1:
@@ -269,8 +275,10 @@ def _books(asked: _Asked, now: _Recovered) -> Iterator[Rebuilt]:
     history = backups.history(now.cluster_id, founding_id or None)
     if history.cut_off:
         say(f"Payments may be lost that are not listed here: {history.cut_off}")
-    with rebuilt(backups, history.recipe(history.end), None, _SIZES) as books:
-        yield books
+    recipe = history.recipe(asked.to_index or history.end)
+    with rebuilt(backups, recipe, None, _SIZES) as books:
+        entries = () if asked.to_index is None else backups.entries(history.reach(recipe.snapshot))
+        yield replace(books, unapplied=tuple(events_in(entry for entry in entries if entry.index > books.index)))
 
 
 def _value(found: Summary) -> dict[str, Any]:  # Any: what json carries

@@ -5,17 +5,19 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from rich.table import Table
 
 from raftpay.client import Client
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.recovery.missing import Choices, Item, all_missing
+from raftpay.recovery.rebuilding import Rebuilt
 from raftpay.recovery.replaying import Plan, bring_back, summed_up
-from raftpay.replica.replica import Replica
 from raftpay_cli.amounts import show
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, is_wanted, say, table
 from raftpay_cli.settings import Settings
+from raftpay_cli.unapplied import unapplied_tables
 
 # JSON has all of them.
 _SHOWN: Final = 20
@@ -29,15 +31,15 @@ class Mode(NamedTuple):
     keep_going: bool
 
 
-def apply(settings: Settings, old: Replica, client: Client, choices: Choices, mode: Mode) -> int:
-    status, make = client.status(), partial(all_missing, old.ledger, old.archive, client, choices)
-    if old.machine.epoch.is_copy and not status.epoch.is_copy:
+def apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, mode: Mode) -> int:
+    status, make = client.status(), partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
+    if old.replica.machine.epoch.is_copy and not status.epoch.is_copy:
         raise ConfigError("--old names a test copy, whose payments were not real. Nothing was changed")
     plan = rest = summed_up(make(), with_ids=settings.is_json)
     if unknown := set(choices.skip) - choices.matched - {"*"}:
         raise ConfigError(f"--skip {', '.join(sorted(unknown))} matches nothing that is missing. Nothing was changed")
     if not settings.is_json:
-        emit(None, is_json=False, table=lambda: _tables(plan))
+        emit(None, is_json=False, table=lambda: [*_tables(plan), *unapplied_tables(old.unapplied)])
     refused: list[Item] = []
     if plan.count and not mode.dry_run:
         if not status.epoch.is_open and not client.opening().epoch.is_open:
@@ -56,7 +58,8 @@ def apply(settings: Settings, old: Replica, client: Client, choices: Choices, mo
     code = ExitCode.REFUSED if rest.count or rest.left else ExitCode.OK
     told = "Nothing was changed." if rest is plan else f"Brought back {plan.count - rest.count:,} of {plan.count:,}."
     settings.settle(told, code)
-    emit(_value(plan, rest, refused), is_json=settings.is_json, table=lambda: [*_listed("refused", refused), told])
+    value = {**_value(plan, rest, refused), "unapplied": msgspec.to_builtins(old.unapplied)}
+    emit(value, is_json=settings.is_json, table=lambda: [*_listed("refused", refused), told])
     for line in _advice(rest, refused, mode, is_admitted=bool(status.epoch.is_admitted)):
         say(line)
     return code

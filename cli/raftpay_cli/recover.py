@@ -22,6 +22,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, facts, moment, say, table, word
 from raftpay_cli.restore import advice, check_none_runs, described
 from raftpay_cli.settings import Settings
+from raftpay_cli.unapplied import to_index_option, unapplied_tables
 
 _SIZES: Final = WindowSizes()
 # The plan has all of them.
@@ -32,8 +33,8 @@ _SHOWN: Final = 20
 def recover() -> None:
     """Recover from quorum loss with the surviving disks.
 
-    While a majority of the disks exists, start their nodes instead. Both steps compare the disks with the backup: if it
-    reaches further, use `raftpay restore`.
+    While a majority of the disks exists, start their nodes instead, unless all of them stop at one log entry. Both
+    steps compare the disks with the backup: if it reaches further, use `raftpay restore`.
     """
 
 
@@ -62,14 +63,22 @@ def _backup_options(function: Callable[..., int]) -> Callable[..., int]:
     metavar="FILE",
     help="Where to write the plan.",
 )
+@to_index_option
 @_backup_options
 @pass_settings
-def plan(settings: Settings, directories: tuple[Path, ...], out: Path, url: str | None, identity: Path | None) -> int:
+def plan(
+    settings: Settings,
+    directories: tuple[Path, ...],
+    out: Path,
+    url: str | None,
+    identity: Path | None,
+    to_index: int | None,
+) -> int:
     """Find the best surviving disk, and list the in-doubt transfers.
 
     Give all data directories that are left, or copies of them. Nothing in them is changed.
     """
-    made = make_plan(directories, _SIZES)
+    made = make_plan(directories, _SIZES, to_index=to_index)
     made = replace(made, backups=_checks(made, [url, _configured(settings)], identity))
     try:
         with out.open("xb") as file:
@@ -123,7 +132,11 @@ def _configured(settings: Settings) -> str | None:
 
 
 def _checks(made: Plan, targets: Sequence[str | None], identity: Path | None) -> list[BackupCheck]:
-    return [check_backup(made.found, target, identity) for target in dict.fromkeys(targets) if target]
+    return [
+        check_backup(made.found, target, identity, to_index=made.to_index)
+        for target in dict.fromkeys(targets)
+        if target
+    ]
 
 
 def _about(check: BackupCheck, made: Plan) -> str:
@@ -165,6 +178,11 @@ def _next_steps(made: Plan, out: Path) -> Iterator[str]:
     if not made.backups:
         yield "No backup was compared with these disks. If the cluster had one, plan again with --from URL."
     yield _meaning(made)
+    if made.unapplied:
+        yield (
+            f"Whoever sent entry {made.unapplied[0].index} will send it again, and may stop the new cluster too. Stop "
+            "that program, or revoke its access before `raftpay open`."
+        )
     yield (
         "If you accept that, make sure that every old node is stopped for good, then run "
         f"`raftpay recover apply {shlex.quote(str(out))} --config cluster.toml` with the file of the new cluster."
@@ -194,6 +212,7 @@ def _tables(made: Plan) -> Iterator[Table | str]:
         verdict = word("ok") if one == made.found.best else ""
         disks.add_row(one.node, one.path, *(f"{cell:,}" for cell in cells), verdict)
     yield disks
+    yield from unapplied_tables(made.unapplied)
     if made.doubtful:
         yield f"{len(made.doubtful):,} transfers in doubt"
         shown = table("id", "from", "to", "amount", "time", right=["amount"])

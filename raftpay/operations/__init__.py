@@ -323,6 +323,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_compiled: whether it runs the compiled ledger; if not, the same in Python, several times slower.
     usage: None from a node of an older release.
     restored_to: the option with which a restore to an earlier point filled its disk, such as "--before ID"; or "".
+    failed_entry: the log entry at which its last run stopped, and why, until it is past that; or "".
     """
 
     name: str
@@ -362,6 +363,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_compiled: bool = False
     usage: UsageInfo | None = None
     restored_to: str = ""
+    failed_entry: str = ""
     expiring_clients: list[ExpiringClient] = []
     data_directory: str
     pid: int

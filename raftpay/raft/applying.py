@@ -7,7 +7,7 @@ a slice.
 
 from collections.abc import Callable
 
-from raftpay.errors import EngineStoppedError, LeadershipLostError
+from raftpay.errors import EngineStoppedError, EntryFailedError, LeadershipLostError, RaftpayError
 from raftpay.raft.entries import MEMBERS, NO_OP, REGULAR
 from raftpay.raft.log import RaftLog
 from raftpay.raft.stock_engine import StockEngine
@@ -71,8 +71,10 @@ class Applier:
                 if self._is_preparing:
                     return
                 result = self.apply(entry.index, command) if kind == REGULAR else None
-            except Exception as error:  # the engine's outermost frame: it stops for good
+            except RaftpayError as error:
                 raise EngineStoppedError(f"entry {entry.index} could not be applied: {error}") from error
+            except Exception as error:  # the engine's outermost frame: it stops for good
+                raise EntryFailedError(entry.index, entry.payload, error) from error
             stock.applied_index = entry.index
             done = self._proposals.pop(entry.index, None)
             if done is not None:

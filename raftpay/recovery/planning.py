@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, Rejected, StorageError
@@ -24,6 +25,9 @@ from raftpay.recovery.restoring import Restored, begin_with
 from raftpay.recovery.survivors import Survey, has_entry, survey, surviving_books, transfers_after
 from raftpay.recovery.timelines import DAMAGED_HEIR
 from raftpay.replica.epochs import Epoch
+from raftpay.replica.failed_entries import LoggedEvent, try_read_failure
+from raftpay.replica.replay import apply_entry, entries_between
+from raftpay.storage.overlay import OverlayDisk
 
 
 class Reach(StrEnum):
@@ -56,6 +60,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     doubtful: all later transfers in those books, which may or may not have been committed.
     backups: the targets that the disks were compared with.
     caution: why another cluster may have the live ledger, by what the disks say; "" if they had it.
+    to_index: the books stop after this entry instead. unapplied: what the later entries ask for.
     """
 
     found: Survey
@@ -64,28 +69,55 @@ class Plan(Struct, frozen=True, kw_only=True):
     doubtful: list[TransferRecord]
     backups: list[BackupCheck] = []
     caution: str = ""
+    to_index: int | None = None
+    unapplied: tuple[LoggedEvent, ...] = ()
 
 
-def make_plan(paths: Sequence[Path], sizes: WindowSizes) -> Plan:
+def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None = None) -> Plan:
     """Read the data directories that are left. Raises Rejected if they are enough to go on; StorageError."""
     found = survey([path.resolve() for path in paths])
-    if found.has_majority:
+    if found.has_majority and (to_index is None or to_index == found.best.last_index):
+        for failed in filter(None, (try_read_failure(OverlayDisk(path)) for path in paths)):
+            raise Rejected(
+                f"these disks are a majority, but {failed}. If no node can apply it, plan again with "
+                f"--to-index {failed.index - 1}"
+            )
         names = ", ".join(survivor.node for survivor in found.survivors)
         raise Rejected(
             f"these are the disks of {names}, a majority of the voters, so nothing is lost. Unless another "
             "cluster has replaced this one, start these nodes with their disks and the others with empty ones"
         )
-    with surviving_books(found, sizes) as books:
-        return Plan(
+    with surviving_books(found, sizes, to_index=to_index) as books:
+        plan = Plan(
             found=found,
             digest=books.replica.ledger.state_digest(),
             complete_until=books.complete_until,
             doubtful=transfers_after(books.replica.ledger, books.complete_until),
             caution=_caution(books.replica.machine.epoch),
+            to_index=to_index,
+            unapplied=books.unapplied,
         )
+        if books.index < found.best.last_index and _applies_next(books):
+            warning = (
+                f"Entry {books.index + 1} can be applied here, so what is left out may have been acknowledged. "
+                "Check the number, or start the nodes with this release instead."
+            )
+            return replace(plan, caution=f"{plan.caution} {warning}".strip())
+        return plan
 
 
-def check_backup(found: Survey, target: str, identity: Path | None) -> BackupCheck:
+def _applies_next(books: Rebuilt) -> bool:
+    """The books are of no use afterwards."""
+    try:
+        apply_entry(
+            next(entries_between(books.replica.journal, books.index + 1, books.index + 1)), books.replica.machine
+        )
+    except StorageError:
+        return False
+    return True
+
+
+def check_backup(found: Survey, target: str, identity: Path | None, *, to_index: int | None = None) -> BackupCheck:
     """Compare the disks with the backup at that URL. Only a close call needs the identity of an encrypted one."""
     try:
         backups = open_backups(target, identity)
@@ -93,6 +125,10 @@ def check_backup(found: Survey, target: str, identity: Path | None) -> BackupChe
             history = backups.history(found.cluster_id, found.founding_id, is_whole=False)
         except Rejected:
             return BackupCheck(target, Reach.ABSENT, "it has no backup of this cluster")
+        if to_index is not None and history.end > to_index and not history.heir:
+            return BackupCheck(
+                target, Reach.FURTHER, f"it reaches log entry {history.end:,}, this plan only {to_index:,}"
+            )
         return BackupCheck(target, *_reach(found, backups, history))
     except (ConfigError, StorageError, Rejected) as error:
         return BackupCheck(target, Reach.UNKNOWN, str(error).rstrip("."))
@@ -157,7 +193,10 @@ def carry_out(plan: Plan, config: ClusterConfig, now_ns: int, *, sizes: WindowSi
 
     Raises Rejected if the disks are not as the plan has seen them; otherwise like `begin_with`.
     """
-    return begin_with(plan.found.cluster_id, _planned_books(plan, sizes), config, now_ns, is_recovered=True)
+    point = "" if plan.to_index is None else f"--to-index {plan.to_index}"
+    return begin_with(
+        plan.found.cluster_id, _planned_books(plan, sizes), config, now_ns, point=point, is_recovered=True
+    )
 
 
 @contextmanager
@@ -165,7 +204,7 @@ def _planned_books(plan: Plan, sizes: WindowSizes) -> Iterator[Rebuilt]:
     found = survey([Path(survivor.path) for survivor in plan.found.survivors])
     if found != plan.found:
         raise _changed()
-    with surviving_books(found, sizes) as books:
+    with surviving_books(found, sizes, to_index=plan.to_index) as books:
         if books.replica.ledger.state_digest() != plan.digest:
             raise _changed()
         yield books

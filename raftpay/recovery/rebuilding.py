@@ -18,6 +18,7 @@ from raftpay.ledger.window import WindowSizes
 from raftpay.raft.entries import MEMBERS
 from raftpay.recovery.backups import Backups, History, Recipe, SnapshotObject
 from raftpay.recovery.threads import side_by_side
+from raftpay.replica.failed_entries import LoggedEvent
 from raftpay.replica.replay import apply_entry
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts
 from raftpay.storage.disk import Disk, RealDisk
@@ -40,6 +41,7 @@ class Rebuilt:
     members: the last configuration in the backup, encoded; b"" if unknown.
     committed_end: after the last event that is known to be committed, if there may be others.
     is_of_majority: its log is the best of a majority, so nobody can have been told that an entry in it failed.
+    unapplied: what the log has after `index`, if the books were to stop there.
     """
 
     cluster_id: str
@@ -51,6 +53,7 @@ class Rebuilt:
     members: bytes = b""
     committed_end: Position | None = None
     is_of_majority: bool = False
+    unapplied: tuple[LoggedEvent, ...] = ()
 
 
 @contextmanager

@@ -19,6 +19,7 @@ from raftpay.raft.log import RaftLog
 from raftpay.raft.members import Member, voters
 from raftpay.recovery.comparing import pages
 from raftpay.recovery.rebuilding import Rebuilt
+from raftpay.replica.failed_entries import events_in
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage.directory import held_unused, read_identity
@@ -145,32 +146,41 @@ def _describe(path: Path, log: RaftLog) -> Survivor:
 
 
 @contextmanager
-def surviving_books(found: Survey, sizes: WindowSizes) -> Iterator[Rebuilt]:
+def surviving_books(found: Survey, sizes: WindowSizes, *, to_index: int | None = None) -> Iterator[Rebuilt]:
     """The books of the best survivor after its last log entry, in memory. Raises CorruptionError, FormatVersionError.
 
     They are complete until the last transfer that is known to be committed. Later ones are in doubt.
+    to_index: stop after this entry instead. Raises Rejected if the disk cannot go back to it.
     """
     options = ReplicaOptions(JournalOptions(cluster_id=found.cluster_id, reserve_bytes=0), sizes=sizes)
     best = found.best
     replica = Replica.open(OverlayDisk(Path(best.path)), options)
     try:
         start = 0 if replica.snapshots.newest is None else replica.snapshots.newest.index
-        for entry in entries_between(replica.journal, start + 1, found.committed_index):
+        last = best.last_index if to_index is None else to_index
+        if not start <= last <= best.last_index:
+            raise Rejected(
+                f"--to-index: found {last}, expected {start} to {best.last_index}, as {best.path} can replay"
+            )
+        for entry in entries_between(replica.journal, start + 1, min(last, found.committed_index)):
             apply_entry(entry, replica.machine)
         complete_until = _last_transfer_time(replica.ledger)
         # The lost majority may have committed other entries in place of the next ones, and readers have seen those.
         end = replica.ledger.changes.end or replica.ledger.changes.start
-        for entry in entries_between(replica.journal, max(start, found.committed_index) + 1, best.last_index):
+        for entry in entries_between(replica.journal, max(start, found.committed_index) + 1, last):
             apply_entry(entry, replica.machine)
+        if last < best.last_index and replica.archive.segments > replica.ledger.cuts[-1].number:
+            raise Rejected(f"{best.path} has applied and sealed entries after {last}: choose a later --to-index")
         yield Rebuilt(
             found.cluster_id,
             found.founding_id,
-            best.last_index,
-            best.last_term,
+            last,
+            replica.journal.term_at(last),
             complete_until,
             replica,
             committed_end=end,
             is_of_majority=found.has_majority,
+            unapplied=tuple(events_in(entries_between(replica.journal, last + 1, best.last_index))),
         )
     finally:
         replica.close()

@@ -142,6 +142,14 @@ def is_known(payload: bytes, version: int) -> bool:
     return payload[0] <= version or payload[:1] in (_TURN, _FOLLOWED)
 
 
+def command_in(payload: bytes) -> bytes:
+    """The command of a log entry, whether or not it has an effect; empty for none. Raises like msgspec."""
+    if payload[:1] == _FOLLOWED:
+        followed = payload[1 + _INDEX_BYTES :]
+        return command_in(followed[1:]) if followed[:1] == REGULAR else b""
+    return _decoder.decode(payload[1:]).command if payload[:1] == _TURN else payload
+
+
 def advance(epoch: Epoch, payload: bytes) -> tuple[Epoch, bytes | None]:
     """The epoch after a log entry, and the command that the entry carries out, if any. Raises CorruptionError."""
     if payload[:1] == _FOLLOWED:

@@ -22,7 +22,7 @@ from raftpay.archive.chain import Manifest, segments_in
 from raftpay.archive.columns import Ints, SegmentColumns, segment_of
 from raftpay.archive.deep import balance_differences
 from raftpay.archive.parquet import Store
-from raftpay.errors import CorruptionError, RaftpayError
+from raftpay.errors import CorruptionError, EntryFailedError, RaftpayError
 from raftpay.ledger import Ledger
 from raftpay.ledger.sealed import BalanceColumns
 from raftpay.ledger.window import WindowSizes
@@ -209,9 +209,10 @@ def apply_entry(entry: Entry, machine: Machine) -> None:
     if kind == REGULAR:
         try:
             machine.apply(entry.index, entry.payload[1:])
-        except AssertionError as error:
-            raise CorruptionError(
-                f"log entry {entry.index} does not follow from the ledger before it: {error}"
-            ) from error
+        except RaftpayError:
+            raise
+        except Exception as error:  # as the engine of a node
+            failed = EntryFailedError(entry.index, entry.payload, error)
+            raise CorruptionError(f"log {failed}") from error
     elif kind not in (NO_OP, MEMBERS):
         raise CorruptionError(f"log entry {entry.index} is of the unknown type {kind!r}")

@@ -7,6 +7,7 @@ is scrubbed. The node, the simulator and the replay of `raftpay check --deep` al
 """
 
 import asyncio
+import logging
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, field
@@ -15,12 +16,14 @@ from typing import Final, Self
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.config import HistoryConfig, ScrubConfig
+from raftpay.errors import EntryFailedError
 from raftpay.ledger import Ledger
 from raftpay.ledger.window import WindowSizes
 from raftpay.raft.catch_up import restore
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
+from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure, note_failure, try_read_failure
 from raftpay.replica.jobs import Jobs
 from raftpay.replica.machine import Machine
 from raftpay.replica.scrub_items import Parts
@@ -35,6 +38,8 @@ from raftpay.storage.snapshots import SnapshotStore
 
 # A leader that has to read more segments in place of its index lets another node lead.
 _SCANNED_SEGMENTS_MAX: Final = 4
+
+logger = logging.getLogger("raftpay.node")
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +84,8 @@ class Replica:
         self.disk, self._options, self._parts = disk, options, parts
         cluster_id = options.journal.cluster_id
         check_trusted(disk)
+        self._failed_entry = try_read_failure(disk)
+        self._pause: asyncio.TimerHandle | None = None
         with ExitStack() as opened:
             self.journal = parts.journal(disk, options.journal)
             opened.callback(self.journal.close)
@@ -139,15 +146,35 @@ class Replica:
     def _failed(self, failure: "asyncio.Future[Exception]") -> None:
         if not failure.cancelled():
             distrust_if_wrong(self.disk, failure.result())
+            if isinstance(error := failure.result(), EntryFailedError):
+                note_failure(self.disk, error)
+
+    @property
+    def failed_entry(self) -> FailedEntry | None:
+        """The entry at which an earlier run has stopped, until this one is past it."""
+        found = self._failed_entry
+        return found if found is not None and self.raft.applied_index < found.index else None
+
+    def _forget_failure(self) -> None:
+        if self._failed_entry is not None and self.failed_entry is None:
+            self._failed_entry = None
+            forget_failure(self.disk)
 
     async def start(self) -> None:
         """Take part in the cluster. Raises ConfigError if the peer port is not available."""
+        if self._failed_entry is not None:
+            self.machine.on_applied.append(self._forget_failure)
+        if self.failed_entry is not None and self.failed_entry.is_hopeless:
+            logger.warning("applying nothing for %g s: before, %s", PAUSE_S, self.failed_entry)
+            self._pause = asyncio.get_running_loop().call_later(PAUSE_S, self.raft.pause_applying())
         await self.raft.start()
         self.scrubbing.start()
         self.sealing.tend_index()
 
     async def stop(self) -> None:
         """Stop taking part. Everything acknowledged is in the journal."""
+        if self._pause is not None:
+            self._pause.cancel()
         self.scrubbing.stop()
         await self.raft.stop()
         await self.background.stop()

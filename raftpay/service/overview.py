@@ -35,7 +35,7 @@ class Overview:
         self._config, self._name = config, name
         self._raft, self._ledger, self._scrubbing = replica.raft, replica.ledger, replica.scrubbing
         self._machine, self._protection = replica.machine, protection
-        self._restored_to = read_restore_point(replica.disk)
+        self._replica, self._restored_to = replica, read_restore_point(replica.disk)
         self._started = time.monotonic()
         self.authority = Authority(replica, protection)
 
@@ -135,6 +135,7 @@ class Overview:
             is_compiled=native.IS_COMPILED,
             usage=UsageInfo(time.process_time(), raft.sent_bytes, RealFile.written_bytes),
             restored_to=self._restored_to,
+            failed_entry=str(self._replica.failed_entry or ""),
             expiring_clients=[
                 ExpiringClient(name, left_s)
                 for left_s, name in ([] if tls is None else tls.expiring_clients())
