@@ -17,6 +17,7 @@ from raftpay.client import Client
 from raftpay.errors import ConfigError
 from raftpay.ledger.types import SETTINGS_VERSION, TIME_MAX
 from raftpay.ledger.window import WindowSizes
+from raftpay.money.units import units_in
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
 from raftpay.recovery.comparing import Books, Fate
@@ -28,7 +29,7 @@ from raftpay.recovery.survivors import survey, surviving_books
 from raftpay.recovery.undoing import Undoing
 from raftpay.replica.failed_entries import events_in
 from raftpay.storage.restore_point import read_restore_point
-from raftpay_cli.amounts import show
+from raftpay_cli.amounts import show, use_units
 from raftpay_cli.backup import identity_option
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -122,6 +123,7 @@ def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields 
         now = _running(settings, opened) if asked.new is None else _stopped(asked.new, opened)
         read = opened.enter_context(_books(asked, now))
         old = read.replica.ledger
+        use_units(units_in(old.settings).copy)
         if now.cluster_id != read.cluster_id:
             raise ConfigError(
                 f"the old ledger belongs to cluster {read.cluster_id}, the new one to {now.cluster_id}. Nothing was "

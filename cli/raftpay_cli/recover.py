@@ -15,7 +15,7 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger.window import WindowSizes
 from raftpay.recovery.planning import BackupCheck, Plan, Reach, carry_out, check_backup, make_plan, obstacles, read_plan
-from raftpay_cli.amounts import show
+from raftpay_cli.amounts import show, use_units
 from raftpay_cli.backup import identity_option
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -216,6 +216,7 @@ def _tables(made: Plan) -> Iterator[Table | str]:
     if made.doubtful:
         yield f"{len(made.doubtful):,} transfers in doubt"
         shown = table("id", "from", "to", "amount", "time", right=["amount"])
+        use_units(made.units.copy)
         for record in made.doubtful[:_SHOWN]:
             amount = show(record.amount, record.currency)
             shown.add_row(record.id, record.debit_account, record.credit_account, amount, moment(record.timestamp))

@@ -17,8 +17,9 @@ from raftpay.ledger.notes import NoteKind
 from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.row import LATER_COLUMNS
 from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, REVERSAL, TARGETED, VOID
+from raftpay.ledger.types import ACTS
 
-VIEWS: Final = ("transfers", "postings", "transactions", "accounts", "account_changes", "failed", "segments")
+VIEWS: Final = ("transfers", "postings", "transactions", "accounts", "account_changes", "failed", "units", "segments")
 _KIND: Final = (
     f"CASE WHEN t.flags & {EXPIRY} != 0 THEN 'expiry' WHEN t.flags & {PENDING} != 0 THEN 'pending' "
     f"WHEN t.flags & {POST} != 0 THEN 'post' WHEN t.flags & {VOID} != 0 THEN 'void' "
@@ -56,6 +57,12 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
     yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
     yield from _notes()
     yield _accounts()
+    # From the record of acts, where each is "NAME set_unit CODE DECIMALS".
+    yield (
+        "CREATE OR REPLACE VIEW units AS SELECT split_part(reference, ' ', 3) AS currency, "
+        "try_cast(split_part(reference, ' ', 4) AS INTEGER) AS decimals FROM transfers "
+        f"WHERE debit_account = '{ACTS}' AND split_part(reference, ' ', 2) = 'set_unit'"
+    )
     yield (
         "CREATE OR REPLACE VIEW failed AS SELECT row AS number, id, "
         f"{_named('result', CreateTransferResult)} AS reason, coalesce(caller, '') AS caller FROM all_failed"

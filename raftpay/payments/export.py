@@ -4,6 +4,7 @@ from typing import Final
 
 from raftpay import money
 from raftpay.ledger import AccountRecord, Transfer, TransferFlag
+from raftpay.money.units import NO_UNITS, Units
 from raftpay.payments.forms import ACCOUNT_FLAGS, TIMEOUT_S_MAX
 
 _PENDING: Final = int(TransferFlag.PENDING)
@@ -26,12 +27,12 @@ def has_line(payment: Transfer) -> bool:
     return payment.flags in (0, _PENDING) and payment.timeout_s <= TIMEOUT_S_MAX
 
 
-def payment_line(payment: Transfer) -> list[str]:
+def payment_line(payment: Transfer, units: Units = NO_UNITS) -> list[str]:
     """The fields for PAYMENT_COLUMNS. Whoever reads them declares currencies unknown to ISO 4217."""
     return [
         payment.debit_account,
         payment.credit_account,
-        money.format(payment.amount or 0, payment.currency),
+        money.format(payment.amount or 0, payment.currency, exponent=units.get(payment.currency)),
         payment.currency,
         payment.id,
         str(payment.code),
@@ -41,7 +42,7 @@ def payment_line(payment: Transfer) -> list[str]:
     ]
 
 
-def account_line(account: AccountRecord) -> list[str]:
+def account_line(account: AccountRecord, units: Units = NO_UNITS) -> list[str]:
     """The fields for ACCOUNT_COLUMNS. How it was opened, with others or from another ledger, is not in them."""
     limit = account.overdraft_limit
     return [
@@ -50,5 +51,5 @@ def account_line(account: AccountRecord) -> list[str]:
         str(account.code),
         account.reference,
         "|".join(name for name, flag in ACCOUNT_FLAGS.items() if account.flags & flag),
-        money.format(limit, account.currency) if limit else "",
+        money.format(limit, account.currency, exponent=units.get(account.currency)) if limit else "",
     ]

@@ -19,6 +19,7 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, Rejected, StorageError
 from raftpay.ledger import TransferRecord
 from raftpay.ledger.window import WindowSizes
+from raftpay.money.units import units_in
 from raftpay.recovery.backups import Backups, History, open_backups
 from raftpay.recovery.rebuilding import Rebuilt
 from raftpay.recovery.restoring import Restored, begin_with
@@ -69,6 +70,7 @@ class Plan(Struct, frozen=True, kw_only=True):
     doubtful: list[TransferRecord]
     backups: list[BackupCheck] = []
     caution: str = ""
+    units: dict[str, int] = {}
     to_index: int | None = None
     unapplied: tuple[LoggedEvent, ...] = ()
 
@@ -93,6 +95,7 @@ def make_plan(paths: Sequence[Path], sizes: WindowSizes, *, to_index: int | None
             digest=books.replica.ledger.state_digest(),
             complete_until=books.complete_until,
             doubtful=transfers_after(books.replica.ledger, books.complete_until),
+            units=units_in(books.replica.ledger.settings),
             caution=_caution(books.replica.machine.epoch),
             to_index=to_index,
             unapplied=books.unapplied,

@@ -30,6 +30,7 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.metadata import text_of
+from raftpay.money.units import NO_UNITS, Units, units_in
 from raftpay.payments import csv_out, moment
 from raftpay.payments.export import ACCOUNT_COLUMNS, PAYMENT_COLUMNS, account_line, payment_line
 from raftpay.recovery.comparing import (
@@ -122,6 +123,8 @@ def reconcile(
     Raises ConfigError if a mistake was named that is not among the differences.
     """
     summary, order = Summary(), _Order(old)
+    if files is not None:
+        files.units |= units_in(old.settings)
     for account in compare_accounts(old, new):
         if undoing is not None and undoing.is_mistake(account.then.id):
             continue
@@ -212,8 +215,10 @@ class LostFiles:
 
     def __init__(self, path: Path) -> None:
         """Raises ConfigError if one of them exists: it may be from an earlier comparison, and partly paid."""
-        self.payments = _Table(path, PAYMENT_COLUMNS)
-        self.accounts = _Table(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS)
+        # Those of the old ledger, once it is read.
+        self.units: dict[str, int] = {}
+        self.payments = _Table(path, PAYMENT_COLUMNS, self.units)
+        self.accounts = _Table(path.with_suffix(f".accounts{path.suffix}"), ACCOUNT_COLUMNS, self.units)
         self.decisions = _Table(path.with_suffix(f".decide{path.suffix}"), DECISION_COLUMNS)
         self.rest = _Table(path.with_suffix(".jsonl" if path.suffix != ".jsonl" else ".rest.jsonl"), ())
         # The accounts that it uses. Their later payments go there too, so that each account sees the same order.
@@ -260,7 +265,7 @@ class LostFiles:
             self._open(then)
             if then.status == "open":
                 return
-        limit = money.format(then.overdraft_limit, then.currency)
+        limit = money.format(then.overdraft_limit, then.currency, exponent=self.units.get(then.currency))
         why = f"The account was {then.status}, with overdraft limit {limit}"
         why += f" and the metadata {text_of(then.metadata)}" if then.metadata else ""
         self._decide(f"{why}. The restore may have been meant to undo that", [], then.id)
@@ -268,7 +273,7 @@ class LostFiles:
 
     def _open(self, account: AccountRecord) -> None:
         if not account.metadata:
-            self.accounts.add(account_line(account), account.currency)
+            self.accounts.add(account_line(account, self.units), account.currency)
             return
         flags = account.flags & ~int(AccountFlag.LINKED | AccountFlag.IMPORTED)
         fields = account.id, account.currency, account.code, flags, account.reference, account.overdraft_limit
@@ -301,7 +306,7 @@ class LostFiles:
         if found.fate is Fate.LOST and (record.metadata or not self._in_rest.isdisjoint(accounts)):
             self._add_to_rest(as_sent(record), accounts)
         elif found.fate is Fate.LOST:
-            self.payments.add(payment_line(as_sent(record)), record.currency)
+            self.payments.add(payment_line(as_sent(record), self.units), record.currency)
         elif found.fate is Fate.DECIDE:
             words = [] if found.is_withheld or found.why in NOT_AS_BEFORE else _command(record)
             self._decide(found.why, words, record.id, record)
@@ -316,7 +321,7 @@ class LostFiles:
     def _decide(self, why: str, words: Sequence[str], id_: str, record: TransferRecord | None = None) -> None:
         about = ["", "", "", "", ""]
         if record is not None:
-            amount = money.format(record.amount, record.currency)
+            amount = money.format(record.amount, record.currency, exponent=self.units.get(record.currency))
             about = [record.debit_account, record.credit_account, amount, record.currency, moment(record.timestamp)]
         self.decisions.add([why, shlex.join(["raftpay", *words]) if words else "", id_, *about], about[3])
 
@@ -327,10 +332,10 @@ class _Table:
     options: with these `raftpay` reads it: they confirm currencies unknown to ISO 4217.
     """
 
-    def __init__(self, path: Path, columns: Sequence[str]) -> None:
+    def __init__(self, path: Path, columns: Sequence[str], units: Units = NO_UNITS) -> None:
         if path.exists():
             raise ConfigError(f"{path} exists and is not replaced: move it away, or name another file")
-        self.path, self._columns = path, columns
+        self.path, self._columns, self._units = path, columns, units
         self._partial = path.with_name(f"{path.name}.partial")
         self._file: TextIO | None = None
         self.count = 0
@@ -352,7 +357,8 @@ class _Table:
     @property
     def options(self) -> list[str]:
         unknown = (currency for currency in self._currencies if currency not in money.EXPONENTS)
-        return [word for currency in unknown for word in ("--own-currency", currency)]
+        told = {code: ("--exponent", f"{code}={decimals}") for code, decimals in self._units.items()}
+        return [word for code in unknown for word in told.get(code, ("--own-currency", code))]
 
     def close(self, *, is_complete: bool) -> None:
         if self._file is None:
