@@ -108,6 +108,7 @@ sanitize: .venv .venv/test
 # Fresh stories of a payer who follows what `raftpay pay` tells him.
 judge: .venv .venv/test
 	$(BIN)/python -m tests.payments.pay_judge --for $(SOAK_SECONDS)
+	$(BIN)/python -m tests.payments.clerk_story --for $(SOAK_SECONDS)
 	$(BIN)/python -m tests.payments.iso20022.message_story --for $(SOAK_SECONDS)
 
 # A real Spark computes the trial balance from an export. It needs Java 17; the first run fetches pyspark (500 MB).

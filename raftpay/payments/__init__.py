@@ -3,7 +3,7 @@ killed.
 
 A format (formats/) turns bytes into events (forms.py). They are put in batches (lines.py) and stored before the first
 is sent (kept.py). The ledger's own register says what the file means (register.py, choice.py, earlier.py, opening.py),
-unless a release without a register began it (derived.py, adopting.py).
+what other files have paid of it (recent.py, overlap.py), and what older releases did (older.py).
 A crew of processes (crew.py, worker.py, teller.py) brings the batches into the ledger; run.py counts what became of
 each line and report.py writes down the rejected ones. `raftpay pay`, `raftpay account load` and the demo use the names
 exported here.

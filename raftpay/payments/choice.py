@@ -5,7 +5,6 @@ known name may be next month's payments or a correction. The file cannot tell wh
 --rest.
 """
 
-import unicodedata
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -38,11 +37,11 @@ def choose(history: Sequence[Run], version: Version, *, run_name: str) -> Choice
     --run.
     """
     if run_name:
-        known = [run for run in history if _form(run.name) == _form(run_name)]
+        known = [run for run in history if run.is_named(run_name)]
     else:
         known = [run for run in history if run.content == version.content] or list(history)
     versions = [run for run in history if known and run.base == known[-1].base]
-    if versions and versions[-1].content == version.content:
+    if versions and versions[-1].content == version.content and not _has_lost_ids(versions[-1]):
         return Choice(versions[-1], versions[:-1])
     number = len(history) + 1
     run = Run(
@@ -58,6 +57,6 @@ def choose(history: Sequence[Run], version: Version, *, run_name: str) -> Choice
     return Choice(run, versions)
 
 
-def _form(run_name: str) -> str:
-    """One spelling of each name. Scripts take it from a folder's, and a Mac writes letters and accents apart there."""
-    return unicodedata.normalize("NFC", run_name)
+def _has_lost_ids(run: Run) -> bool:
+    """Another file has spent the ids of its unpaid lines, and a new run gives them others."""
+    return run.replaced_at > 0 and not (run.has_ids or run.adopted)

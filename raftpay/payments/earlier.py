@@ -18,7 +18,7 @@ import msgspec
 
 from raftpay import money
 from raftpay.client import AsyncClient
-from raftpay.ledger import Transfer, TransferRecord
+from raftpay.ledger import Transfer, TransferFlag, TransferRecord
 from raftpay.payments.derived import content_of
 from raftpay.payments.register import ASKED_AT_A_TIME, FILES, Register, Run, before_payments, note
 from raftpay.payments.teller import Teller, question
@@ -59,7 +59,7 @@ class Difference:
 
 
 class Marks:
-    """The few payments by which a file is recognised when its name and its bytes have changed.
+    """The few payments by which a copy finds the history of its file, for --run and for older releases.
 
     They are those with the smallest digests, so a copy with a few changes still has most of them.
     """
@@ -120,6 +120,7 @@ class Earlier:
             given in a file are not taken here, because its later version may have them again: see `replace`.
         """
         for run in runs:
+            since = 0 if run.listed else runs[0].since
             takes = is_final and not run.has_ids
             teller, line = Teller(client, is_retry=takes), 2
             async for ids in register.ids(run):
@@ -133,7 +134,7 @@ class Earlier:
                         zip(ids if run.has_ids else [""] * len(ids), found, strict=True)
                     )
                     # An id may have been used before this file existed.
-                    if record is not None and record.debit_account != FILES and record.timestamp > runs[0].since
+                    if record is not None and record.debit_account != FILES and record.timestamp > since
                 ]
                 self._base.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, 0)", rows)
                 if run.has_ids:
@@ -228,4 +229,6 @@ def words(payment: Transfer | TransferRecord, given_id: str, exponents: Mapping[
     currency = payment.currency
     amount = f"{money.format(payment.amount or 0, currency, exponent=exponents.get(currency))} {currency}"
     reference = f" {payment.reference!r}" if payment.reference else ""
+    if payment.flags & TransferFlag.PENDING:
+        reference += " (a hold)"
     return f"{payment.debit_account} to {payment.credit_account} {amount}{reference}{given_id and f', id {given_id}'}"

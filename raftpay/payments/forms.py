@@ -98,8 +98,8 @@ _WHY: Final = {
     int(Strange.REPLACED): Why(
         "replaced",
         None,
-        "A later version of this file was started, and nothing was paid for this line: run that version. If this is "
-        "the latest, give the line a new id",
+        "A later version of this file, or another file with its payments, was started and may have paid this line: "
+        "run that one. Only if it does not have the line, give the line a new id",
     ),
     int(Strange.PAID_BY_ANOTHER_FILE): Why(
         "id_paid_before",

@@ -20,6 +20,7 @@ import msgspec
 from raftpay.errors import ConfigError
 from raftpay.ledger import Account, Transfer
 from raftpay.payments.lines import Batch, Rejection
+from raftpay.payments.sketch import Sketch
 
 SIZE_BYTES_MAX: Final = 4 << 30
 # Of nothing but blanks and separators in a row. A sheet's million empty rows are less.
@@ -140,7 +141,7 @@ def _temporary(folder: Path) -> BinaryIO:
 class Checked:
     """Checked batches, in the order of the file. They are written first, then read.
 
-    malformed: how many lines are. made_ids: how many gave no id.
+    malformed: how many lines are. made_ids: how many gave no id. sketch: of the payments of a table.
     """
 
     def __init__(self, noun: str, folder: Path) -> None:
@@ -148,6 +149,7 @@ class Checked:
         self._folder = folder
         self._file = _temporary(folder)
         self.malformed = self.made_ids = 0
+        self.sketch = Sketch()
 
     def add(self, batch: Batch) -> None:
         """Raises ConfigError if there is no space."""

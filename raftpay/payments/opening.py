@@ -5,19 +5,16 @@ half-written file, a file that is already paid, another version of a paid one.
 """
 
 import asyncio
-import shlex
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from itertools import islice
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, OutcomeUnknown
 from raftpay.ledger import Transfer
-from raftpay.payments.adopting import Adoption, Read, Trace
+from raftpay.payments.asking import check_answer
 from raftpay.payments.choice import Choice, Version, choose
 from raftpay.payments.derived import DerivedIds, content_of
 from raftpay.payments.earlier import Difference, Earlier, Marks
@@ -27,9 +24,12 @@ from raftpay.payments.identity import Fingerprint, Original
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.iso20022.source import MessageSource
 from raftpay.payments.kept import Checked, Copy, copy_file
-from raftpay.payments.lines import Batch, Line
+from raftpay.payments.lines import Batch
+from raftpay.payments.older import OlderReleases
 from raftpay.payments.options import Noun, PayOptions
-from raftpay.payments.register import ASKED_AT_A_TIME, Register, Run, before_payments, moment, recorded_name
+from raftpay.payments.overlap import Comparison, Overlap
+from raftpay.payments.recent import Recent
+from raftpay.payments.register import Register, Run, moment, recorded_name
 from raftpay.payments.summary import Summary
 from raftpay.payments.zeros import check_zeros
 
@@ -107,6 +107,8 @@ async def _check(source: Source, form: Form) -> Checked:
     try:
         for batch in source.batches(form):
             checked.add(batch)
+            if options.noun is Noun.PAYMENTS and not source.is_message:
+                checked.sketch.add(cast("list[Transfer]", batch.events))
             if source.has_ids and options.noun is Noun.PAYMENTS:
                 seen.add(event.id for event in batch.events)
             malformed.count_rejections(batch.rejections)
@@ -141,17 +143,6 @@ def refuse_repeated(batches: Iterable[Batch], options: PayOptions) -> None:
                 )
 
 
-def _changed_payments(then: Iterator[Line], now: Iterator[Line]) -> Iterator[Transfer]:
-    """The payments of one reading of a file whose line has another id or content in a second reading."""
-    number, other = 0, None
-    for line, payment in then:
-        while number < line:
-            number, other = next(now, (line, None))
-        if isinstance(payment, Transfer) and isinstance(other, Transfer):  # noqa: SIM102 - too long for one line
-            if (payment.id, content_of(payment)) != (other.id, content_of(other)):
-                yield payment
-
-
 class _Payments:
     """Finds out what a file of payments is, and opens it."""
 
@@ -165,8 +156,6 @@ class _Payments:
         self._fingerprint = Fingerprint()
         # The file that had the same payments first, if this one takes its place.
         self._original: Original | None = None
-        # The ledger has some of its lines, under their own ids, as an earlier release read them.
-        self._was_paid_as_before = False
         self._version = Version(source.name, source.content, source.lines, source.has_ids)
         self._marks = Marks()
         self._history: Sequence[Run] = ()
@@ -174,14 +163,14 @@ class _Payments:
         self._checked: list[Checked] = []
         # What earlier versions have paid, while the lines are compared with it.
         self._earlier: Earlier | None = None
+        # The id that a line would get -> the id with which another file, or another reading of this one, has paid it.
+        self._paid: dict[str, str] = {}
         self._use_register(source.content)
-        # What release a4edf80 has paid of these lines, if a person has to say whether that was this file.
-        self._doubt: Trace | None = None
 
     def _use_register(self, content: str) -> None:
         source, as_bytes = self._given, "" if self._original else self._given.copy.content
         self._register = Register(self._client, content=content, name=source.name, as_bytes=as_bytes)
-        self._adoption = Adoption(source, self._client, self._register)
+        self._older = OlderReleases(source, form_of(self._options), self._client, self._register, self._on_notice)
 
     async def open(self) -> Opened:
         opened: Opened | None = None
@@ -198,9 +187,9 @@ class _Payments:
 
     async def _try_open(self) -> Opened | None:
         """None if a run was adopted, or another command was first to start something else: then choose again."""
-        self._history = await self._register.runs()
+        self._history, self._paid = await self._register.runs(), {}
         found = choose(self._history, self._version, run_name=self._run_name)
-        if await self._adopts_twin(found.run):
+        if await self._older.adopts_twin(found.run, len(self._history) + 1):
             return None
         is_resumed = found.run.begun_at > 0
         if is_resumed:
@@ -211,11 +200,13 @@ class _Payments:
         run, earlier = choice.run, choice.earlier
         if run.is_over and not self._options.is_lenient:
             return Opened(Checked(Noun.PAYMENTS, self._options.report_path.parent), 0, run)
-        if is_resumed or earlier:
+        if is_resumed or earlier or run.listed:
+            self._paid = await self._register.paid(run) if run.listed else {}
+            await self._older.keep_from_paying(self._paid)
             difference = await self._compare(choice, is_final=True)
             if difference.gone and difference.unpaid:
                 # An earlier version has paid a line since the person was asked.
-                self._check_answer(earlier, difference)
+                self._check_answer(earlier, difference, Overlap())
         since = (earlier[0] if earlier else run).since if run.has_ids else 0
         return Opened(self._checked[-1], self._source.copy.size, run, since, is_resumed)
 
@@ -224,34 +215,34 @@ class _Payments:
         try:
             difference = await self._compare(choice, is_final=False)
         except _MalformedError:
-            # Release a4edf80 paid lines whose id is empty. With an id filled in they would be paid again.
-            if self._version.has_ids and await self._adopts(choice, Difference(), self._read_leniently):
+            if await self._older.adopts(choice, Difference(), None, self._marks):
                 return None
             raise
         checked = self._checked[-1]
-        if await self._finds_ids_as_before():
-            return None
         is_whole = self._fingerprint.count > 0 and not checked.malformed
         original = await self._register.original(self._fingerprint) if is_whole else None
         if original and self._takes_place_of(original):
             return None
-        if checked.malformed or checked.made_ids or self._options.is_lenient:
-            read = self._read_leniently if checked.malformed or self._given.is_read_differently else lambda: checked
-            if await self._adopts(choice, difference, read):
-                return None
-        run, earlier = choice.run, choice.earlier
-        like: Sequence[Run] = ()
-        if not run.has_ids:
-            like = await self._register.runs_like([*self._marks, *self._marks_as_before()])
-            other = choose(like, self._version, run_name=self._run_name)
-            if other.run.begun_at:
-                # By another command, since the history was read.
-                return None
-            # A copy under another name has started these payments, or another file under this name.
-            if like and not earlier and other.run != run and (other.earlier or run.number == 1):
-                self._history = like
-                return await self._begin(other)
-        elif (
+        if await self._older.adopts(choice, difference, checked, self._marks):
+            return None
+        is_original = is_whole and original is None
+        if choice.run.has_ids:
+            return await self._begin_with_ids(choice, difference, is_original=is_original)
+        like = await self._register.runs_like([*self._marks, *self._older.marks()])
+        run, other = choice.run, choose(like, self._version, run_name=self._run_name)
+        if other.run.begun_at:
+            # By another command, since the history was read.
+            return None
+        # A copy under another name has started these payments, or another file under this name.
+        is_copy = like and not choice.earlier and other.run != run and (other.earlier or run.number == 1)
+        if is_copy and (self._run_name or await self._older.is_known_by_marks(like[-1])):
+            self._history = like
+            return await self._begin(other)
+        return await self._begin_in_turn(choice, difference, repeats=bool(like), is_original=is_original)
+
+    async def _begin_with_ids(self, choice: Choice, difference: Difference, *, is_original: bool) -> Choice | None:
+        run, earlier, checked = choice.run, choice.earlier, self._checked[-1]
+        if (
             earlier
             and earlier[-1].has_ids
             and difference.has_new_ids
@@ -260,23 +251,61 @@ class _Payments:
             # New payments: nothing is in doubt.
             run, earlier = replace(run, base=run.number), ()
         if earlier:
-            self._check_answer(earlier, difference)
+            self._check_answer(earlier, difference, Overlap())
         else:
-            self._check_new(repeats=bool(like))
-        begun = await self._record(run, is_original=is_whole and original is None)
+            self._check_new(repeats=False)
+        if not self._run_name:
+            await check_zeros(checked, self._client, str(self._options.path))
+        await self._register.note_ids(run, (event.id for batch in checked for event in batch.events))
+        begun = await self._register.begin(run, await self._notes(run, is_original=is_original))
         return Choice(begun, earlier) if begun else None
 
-    async def _record(self, run: Run, *, is_original: bool) -> Run | None:
-        """As `Register.begin`. is_original: no other file is known to have the same payments."""
-        checked = self._checked[-1]
-        if run.has_ids:
-            if not self._run_name:
-                await check_zeros(checked, self._client, str(self._options.path))
-            await self._register.note_ids(run, (event.id for batch in checked for event in batch.events))
-        notes = [(run.dialects_note, "")] if self._source is self._given else []
+    async def _begin_in_turn(
+        self, choice: Choice, difference: Difference, *, repeats: bool, is_original: bool
+    ) -> Choice | None:
+        """Compare with the files of the last days, and begin before any other does. See recent.py."""
+        run, earlier = choice.run, choice.earlier
+        since = earlier[-1].replaced_at if earlier else 0
+        recent = Recent(self._client, self._register, deadline_s=self._options.patience_s, since=since)
+        comparison = Comparison(recent, self._checked[-1], choice, self._options)
+        turn, notes = None, None
+        while True:
+            await recent.read()
+            runs = (file.run for file in recent.files.values())
+            if recent.turn == turn or any(one.history == run.history and one.number >= run.number for one in runs):
+                return None
+            turn, overlap = recent.turn, await comparison.overlap()
+            await self._ask(choice, difference, overlap, repeats=repeats)
+            if overlap.unfinished:
+                await comparison.take_over(overlap.unfinished)
+                for name in (other.file for other in overlap.unfinished if not other.replaced_at):
+                    self._on_notice(f"this file takes over from {name}. Run that again if it has other unpaid lines")
+                before, overlap = overlap, await comparison.overlap()
+                if (overlap.paid, overlap.altered) != (before.paid, before.altered):
+                    await self._ask(choice, difference, overlap, repeats=repeats)
+            notes = notes or await self._notes(run, is_original=is_original)
+            listed = await self._register.note_paid(run, overlap.paid) if overlap.paid else run
+            if begun := await self._register.begin(listed, [*notes, *turn]):
+                return Choice(begun, earlier)
+
+    async def _ask(self, choice: Choice, difference: Difference, overlap: Overlap, *, repeats: bool) -> None:
+        """Raises ConfigError if a person has to decide."""
+        if choice.earlier and overlap.paid:
+            self._paid = overlap.paid
+            difference = await self._compare(choice, is_final=False)
+        if choice.earlier or overlap.is_in_doubt or (overlap.related and self._options.rest):
+            self._check_answer(choice.earlier, difference, overlap)
+        else:
+            self._check_new(repeats=repeats)
+
+    async def _notes(self, run: Run, *, is_original: bool) -> list[tuple[str, str]]:
+        """What to record with the run. is_original: no other file is known to have the same payments."""
+        notes = [await self._register.note_sketch(run, self._checked[-1].sketch)]
+        if self._source is self._given:
+            notes.append((run.dialects_note, ""))
         if is_original:
             notes.append(await self._register.note_original(run, self._fingerprint))
-        return await self._register.begin(run, notes)
+        return notes
 
     def _takes_place_of(self, original: Original) -> bool:
         """A file whose own bytes have begun a run keeps the ids that it had there."""
@@ -287,95 +316,6 @@ class _Payments:
         self._version = replace(self._version, content=original.content, lines=original.lines)
         self._use_register(original.content)
         return True
-
-    async def _choose_reading(self, choice: Choice) -> None:
-        """What an earlier release began is read as it did, so that each line means what it meant then."""
-        self._source, before = self._given, self._given.as_before()
-        if before is None or self._original:
-            return
-        if choice.run.begun_at:
-            is_old = not await self._register.reads_dialects(choice.run)
-        else:
-            # Otherwise every line of a corrected version would seem altered.
-            is_old = self._was_paid_as_before or (
-                bool(choice.earlier)
-                and not self._version.has_ids
-                and not await self._register.reads_dialects(choice.earlier[-1])
-                and self._is_read_differently()
-            )
-        if is_old:
-            self._source = before
-
-    async def _finds_ids_as_before(self) -> bool:
-        """An earlier release took ="101" for the id. Read as 101, the line would be paid again."""
-        given, before = self._given, self._given.as_before()
-        if not (before and given.has_ids and given.is_read_differently and self._source is given) or self._original:
-            return False
-        changed = _changed_payments(before.read(form_of(self._options)), given.read(form_of(self._options)))
-        while not self._was_paid_as_before and (some := list(islice(changed, ASKED_AT_A_TIME))):
-            with before_payments():
-                found = await self._client.lookup_transfers([payment.id for payment in some])
-            self._was_paid_as_before = any(
-                paid and content_of(paid) == content_of(payment) for payment, paid in zip(some, found, strict=True)
-            )
-        return self._was_paid_as_before
-
-    def _is_read_differently(self) -> bool:
-        deque(self._given.read(form_of(self._options)), maxlen=0)
-        return self._given.is_read_differently
-
-    def _marks_as_before(self) -> Marks:
-        """Those that an earlier release would have recorded, if they are others."""
-        marks = Marks()
-        for batch in self._read_leniently() if self._given.is_read_differently else ():
-            for payment in batch.events:
-                assert isinstance(payment, Transfer)
-                marks.see(content_of(payment))
-        return marks
-
-    async def _adopts(self, choice: Choice, difference: Difference, read: Read) -> bool:
-        """If release a4edf80 began the file, record the run as its continuation. Raises ConfigError to ask a person."""
-        trace = await self._adoption.find(read)
-        if trace is None:
-            return False
-        if difference.paid and not self._version.has_ids:
-            if not all(run.adopted for run in choice.earlier):
-                # Some lines were paid with other ids, and the derived ones would pay them again.
-                is_known = any(map(self._adoption.is_own, choice.earlier))
-                self._doubt = trace if trace.paid and not is_known else None
-                return False
-            if trace.paid <= difference.paid and not self._options.is_lenient:
-                # The register knows these payments, and comparing versions also shows lines that were altered.
-                return False
-        await self._adoption.check(trace, choice.run)
-        if not self._version.has_ids:
-            # Has the marks recorded with the run.
-            await self._register.runs_like(self._marks)
-        await self._adopt(trace, choice.run, read)
-        return True
-
-    async def _adopts_twin(self, run: Run) -> bool:
-        """To release a4edf80 the same bytes under two names were two files. It may have begun this one, too."""
-        is_lenient = self._options.is_lenient
-        if not run.adopted or self._adoption.is_own(run) or not (run.through_at or is_lenient):
-            return False
-        trace = await self._adoption.find(self._read_leniently)
-        if trace is None or not (is_lenient or (trace.unsent and self._adoption.was_interrupted(trace))):
-            return False
-        version, number = self._version, len(self._history) + 1
-        twin = Run(run.history, number, run.content, run.lines, run.has_ids, number, self._run_name, version.name)
-        await self._adopt(trace, twin, self._read_leniently)
-        return True
-
-    async def _adopt(self, trace: Trace, run: Run, read: Read) -> None:
-        await self._adoption.adopt(trace, run, read)
-        if trace.paid:
-            self._on_notice(f"{trace.sentence}. They are not paid again")
-
-    def _read_leniently(self) -> Iterator[Batch]:
-        """The lines that release a4edf80 would have sent."""
-        form = PaymentForm("", None, exponents=self._options.exponents, make_id=lambda _: "")
-        return (self._given.as_before() or self._given).batches(form)
 
     def _check_new(self, *, repeats: bool) -> None:
         """Raises ConfigError if an option says what the payments are, and the register contradicts it.
@@ -408,7 +348,21 @@ class _Payments:
 
     async def _compare(self, choice: Choice, *, is_final: bool) -> Difference:
         """Check the lines. Those that earlier versions have paid get the ids with which they were paid."""
-        await self._choose_reading(choice)
+        self._source = await self._reading(choice)
+        difference = await self._compare_versions(choice, is_final=is_final)
+        if self._version.has_ids:
+            paid = await self._older.paid_ids(self._source)
+            if (await self._reading(choice) is self._given) != (self._source is self._given):
+                return await self._compare(choice, is_final=is_final)
+            if paid != self._paid:
+                self._paid = paid
+                return await self._compare_versions(choice, is_final=is_final)
+        return difference
+
+    async def _reading(self, choice: Choice) -> Source:
+        return self._given if self._original else await self._older.reading(choice)
+
+    async def _compare_versions(self, choice: Choice, *, is_final: bool) -> Difference:
         if not choice.earlier:
             await self._lines(choice.run)
             return Difference()
@@ -428,11 +382,10 @@ class _Payments:
         finally:
             self._earlier = None
             paid.close()
-        return await self._compare(choice, is_final=True)
+        return await self._compare_versions(choice, is_final=True)
 
     async def _lines(self, run: Run) -> Checked:
-        name = self._adoption.name_of(run)
-        make_id = None if name is None else DerivedIds(name, self._source.lines).id_of
+        make_id = self._older.make_id(run)
         self._fingerprint, shift = Fingerprint(), self._source.shift
         numbers = self._original.numbers() if self._original else None
         number = (lambda _: next(numbers)) if numbers else shift.__add__
@@ -446,55 +399,13 @@ class _Payments:
             content += msgspec.msgpack.encode(payment.id)
         else:
             self._marks.see(content)
-            if payment.reference.startswith("0"):
-                # As a spreadsheet will save it.
-                self._marks.see(content_of(msgspec.structs.replace(payment, reference=payment.reference.lstrip("0"))))
         if payment.metadata:
             content += msgspec.msgpack.encode(payment.metadata, order="sorted")
         self._fingerprint.see(line + self._source.shift, content)
-        return self._earlier.take(line, payment) if self._earlier else None
+        paid_id = self._paid.get(payment.id) if self._paid else None
+        if self._earlier is None or (paid_id and not self._version.has_ids):
+            return paid_id
+        return self._earlier.take(line, msgspec.structs.replace(payment, id=paid_id) if paid_id else payment) or paid_id
 
-    def _check_answer(self, earlier: Sequence[Run], difference: Difference) -> None:
-        """Raises ConfigError asking a person what this version means, unless --rest has answered.
-
-        If a paid line is gone and there are new ones, one of these may be its altered form: then no answer will do.
-        """
-        # Valid for this version only: the same command may be run again with another one.
-        answer = f"{difference.unpaid}-{self._version.content[:4]}"
-        if (difference.gone and difference.unpaid) or self._options.rest != answer:
-            raise ConfigError(self._question(earlier, difference, answer))
-
-    def _question(self, earlier: Sequence[Run], difference: Difference, answer: str) -> str:
-        """What a person needs to know and to decide."""
-        unpaid, gone = difference.unpaid, difference.gone
-        parts = [
-            f"{self._version.name} is another version of {earlier[-1].file}, started at "
-            f"{moment(earlier[-1].begun_at)}. Nothing was sent. Payments already made: {difference.paid:,}; left: "
-            f"{unpaid:,}; made, but no longer in the file: {gone:,}.",
-            *(f"  {text}" for text in difference.shown),
-        ]
-        if self._doubt is not None:
-            option = shlex.join(["--run", self._doubt.name])
-            parts.append(f"{self._doubt.sentence}. If that was this file: {option} pays only what it left.")
-        if gone and unpaid:
-            parts.append(
-                "If it is the same file, corrected: only you can tell which of its lines stand for payments that were "
-                "made in another form. Restore those as they were paid, and run the command again for what is left. "
-                "If somebody was paid too little, add a line for the difference; if too much, take the difference back "
-                "with another payment. For payments that were refused, run the original file with --retry-refused."
-            )
-        elif unpaid:
-            # A line keeps its id when it is corrected, and the id of a refused one is spent.
-            retry = "--retry-refused " if self._version.has_ids else ""
-            parts.append(f"If it is the same file, corrected or extended: {retry}--rest {answer} pays what is left.")
-        else:
-            parts.append("If it is the same file, nothing is left to pay.")
-        if self._version.has_ids and gone and unpaid:
-            parts.append("Lines that are separate payments, not made before, can be paid in a file with another name.")
-        how = (
-            "give them new ids"
-            if self._version.has_ids and not difference.has_new_ids
-            else "--run NAME pays all of them, under a name of your choice"
-        )
-        parts.append(f"Only if all of these are new payments, such as next month's: {how}.")
-        return "\n".join(parts)
+    def _check_answer(self, earlier: Sequence[Run], difference: Difference, overlap: Overlap) -> None:
+        check_answer(self._version, earlier, difference, overlap, rest=self._options.rest, hint=self._older.hint)

@@ -7,15 +7,19 @@ A record is a transfer of amount 0 between two accounts reserved for this; `raft
 The runs of one file are its history, named by the digest of its first version:
 
     file:CONTENT, name:NAME     -> HISTORY       which history a file belongs to, by its bytes or else by its name
-    run:HISTORY:1, 2, 3 …       -> CONTENT LINES HAS_IDS[:ADOPTED] BASE NAME/FILE, see Run
+    run:HISTORY:1, 2, 3 …       -> CONTENT LINES HAS_IDS[:ADOPTED or :+LISTED] BASE NAME/FILE, see Run
     through:HISTORY:N                            every line of that run was answered: paid or refused
     done:HISTORY:N               -> [pending]    every line of it is paid, or reserved if it says so
     ids:CONTENT:1, 2, 3 …       -> ID ID …       the ids that a file gives its payments, recorded before its run
-    ids:CONTENT:ADOPTED:1, 2 …   -> ID ID …       the same for a run that was adopted, see adopting.py
+    ids:CONTENT:ADOPTED:1, 2 …   -> ID ID …       the same for a run that was adopted (adopting.py) or is listed
     like:DAY:PAYMENT             -> HISTORY      a payment by which an altered copy is recognised, see Marks
     file:PAYMENTS:same           -> CONTENT LINES JUMPS   the first file with exactly these payments, see identity.py
     ids:CONTENT:at:PAYMENTS:1 …  -> N LINE …     on which lines it has them, if not on 2, 3, 4 …
     file:HISTORY:N:dialects                      that run reads all dialects; without this, it reads as 0.2.0 did
+    file:HISTORY:N:sketch        -> SKETCH       the digest of that run's sketch, see sketch.py
+    ids:SKETCH:sketch:1, 2 …     -> BASE64       the sketch itself
+    file:HISTORY:N:replaced                      another file has taken over lines that it had not paid, see overlap.py
+    like:DAY:TURN                                one for each run without ids, see recent.py
 
 Nodes keep limited tokens from taking ids with these beginnings (service/own_accounts.py), so new records reuse them.
 
@@ -26,9 +30,9 @@ notices.
 import datetime
 import unicodedata
 from array import array
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count, islice
 from typing import Final
 
@@ -37,6 +41,7 @@ from raftpay.errors import BooksRestored, ClientError, ConfigError, OutcomeUnkno
 from raftpay.ledger import REFERENCE_LENGTH_MAX, Account, Transfer, TransferFlag, TransferRecord
 from raftpay.payments.identity import Fingerprint, Original
 from raftpay.payments.ids import digest
+from raftpay.payments.sketch import Sketch
 
 FILES: Final = "raftpay:files"
 RUNS: Final = "raftpay:runs"
@@ -49,13 +54,13 @@ _FILE_NAME_MAX: Final = 40
 _RUNS_ASKED: Final = 200
 # Payments looked up, or records written, per request.
 ASKED_AT_A_TIME: Final = 2000
-_DAY_NS: Final = 24 * 3600 * 10**9
-# An altered copy under a new name is looked for among the files of today and the days before. Next week's wages are new
-# payments.
-_DAYS: Final = 6
+DAY_NS: Final = 24 * 3600 * 10**9
+# A file is compared with those of today and the days before. Next week's wages are new payments.
+DAYS: Final = 6
 _REFUSED: Final = "refused"
 _PENDING: Final = "pending"
 _RUN: Final = "run:"
+_OF_RUN: Final = ("run:{}", "through:{}", "done:{}", "file:{}:sketch", "file:{}:replaced")
 # The ledger cannot know what was done elsewhere on the strength of a payment that it has lost.
 AFTER_LOSS: Final = (
     "Before you go on, ask the operator whether `raftpay reconcile` will bring lost payments back. One that is sent "
@@ -73,6 +78,9 @@ class Run:
     begun_at, through_at, done_at: ledger time, 0 for not yet. has_refused: some of its payments were refused.
     has_pending: some of them are reservations, which may have expired since it was done.
     adopted: if it continues the work of release a4edf80, the key of the name that its ids are derived from; else "".
+    listed: if other files have paid some of its lines, the key of the list of each line's id; else "". 0.2.0 and
+        0.3.0 take it for an adoption under a name that they do not have, and send nothing.
+    sketch: the digest of its sketch, or "". replaced_at: when another file took over from it, unless it is done.
     """
 
     history: str
@@ -89,6 +97,18 @@ class Run:
     has_refused: bool = False
     has_pending: bool = False
     adopted: str = ""
+    listed: str = ""
+    sketch: str = ""
+    replaced_at: int = 0
+
+    def is_named(self, name: str) -> bool:
+        """Scripts take a name from a folder's, and a Mac writes letters and accents apart there."""
+        return unicodedata.normalize("NFC", self.name) == unicodedata.normalize("NFC", name)
+
+    @property
+    def family(self) -> tuple[str, int]:
+        """What it shares with the other versions of its file."""
+        return self.history, self.base
 
     @property
     def is_over(self) -> bool:
@@ -108,7 +128,15 @@ class Run:
     @property
     def ids_prefix(self) -> str:
         """The start of the ids of the records that list its payments."""
-        return f"ids:{self.content}:{self.adopted}" if self.adopted else f"ids:{self.content}"
+        return f"ids:{self.content}{self._key}"
+
+    @property
+    def _key(self) -> str:
+        return f":+{self.listed}" if self.listed else self.adopted and f":{self.adopted}"
+
+    @property
+    def replaced_note(self) -> str:
+        return f"file:{self.prefix}:replaced"
 
     @property
     def dialects_note(self) -> str:
@@ -117,7 +145,7 @@ class Run:
     @property
     def text(self) -> str:
         """The run as recorded in the register."""
-        ids = f"{self.has_ids:d}:{self.adopted}" if self.adopted else f"{self.has_ids:d}"
+        ids = f"{self.has_ids:d}{self._key}"
         return f"{self.content} {self.lines} {ids} {self.base} {self.name}/{self.file[:_FILE_NAME_MAX]}"
 
 
@@ -135,11 +163,12 @@ def moment(time_ns: int) -> str:
     return f"{datetime.datetime.fromtimestamp(time_ns // 1_000_000_000, tz=datetime.UTC):%Y-%m-%d %H:%M:%S}Z"
 
 
-def _run(
-    history: str, number: int, begun: TransferRecord, through: TransferRecord | None, done: TransferRecord | None
-) -> Run:
+def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[TransferRecord | None] = ()) -> Run:
+    """later: its other records, as in _OF_RUN."""
+    through, done, sketch, replaced = later or (None, None, None, None)
     content, lines, ids, base, names = begun.reference.split(" ", 4)
-    has_ids, _, adopted = ids.partition(":")
+    has_ids, _, key = ids.partition(":")
+    adopted, _, listed = key.partition("+")
     name, _, file = names.partition("/")
     return Run(
         history,
@@ -156,7 +185,14 @@ def _run(
         has_refused=through is not None and through.reference == _REFUSED and done is None,
         has_pending=done is not None and done.reference == _PENDING,
         adopted=adopted,
+        listed=listed,
+        sketch=sketch.reference if sketch else "",
+        replaced_at=replaced.timestamp if replaced and not done else 0,
     )
+
+
+def _line_ids(run: Run) -> Iterator[str]:
+    return (f"{run.prefix}:{line}" for line in range(2, run.lines + 1))
 
 
 def run_record(payment_id: str) -> str:
@@ -212,6 +248,11 @@ class Register:
         # Ledger time, once requested.
         self._now_ns = 0
 
+    @property
+    def today(self) -> int:
+        """By ledger time, in days since 1970. Known after `runs_like`."""
+        return self._now_ns // DAY_NS
+
     async def runs(self) -> list[Run]:
         """The history that the file belongs to, oldest first; empty if neither its bytes nor its name are known."""
         self._missing.clear()
@@ -220,15 +261,15 @@ class Register:
     async def runs_like(self, marks: Iterable[str]) -> list[Run]:
         """The history of a file of the last days with some of the same payments; empty if there is none."""
         await self._open_accounts()
-        today = self._now_ns // _DAY_NS
-        pointers = [f"like:{today - ago}:{mark}" for ago in range(_DAYS) for mark in marks]
+        today = self.today
+        pointers = [f"like:{today - ago}:{mark}" for ago in range(DAYS) for mark in marks]
         own = [pointer for pointer in pointers if pointer.startswith(f"like:{today}:")]
         return await self._runs_at(pointers, own)
 
     async def is_recent(self, time_ns: int) -> bool:
         """Whether payments of that time are so recent that the same ones are hardly new payments."""
         await self._open_accounts()
-        return self._now_ns - time_ns < _DAYS * _DAY_NS
+        return self._now_ns - time_ns < DAYS * DAY_NS
 
     def is_under_way(self, run: Run) -> bool:
         """Whether somebody may still be working on the run, so that new payments beside it would be a mistake.
@@ -238,26 +279,26 @@ class Register:
         """
         age_ns = self._now_ns - run.begun_at
         is_missing_some = not run.through_at or run.has_refused
-        return (is_missing_some and age_ns < _DAY_NS // 2) or (run.name != "" and age_ns < _DAY_NS // 24)
+        return (is_missing_some and age_ns < DAY_NS // 2) or (run.name != "" and age_ns < DAY_NS // 24)
 
     async def _runs_at(self, pointers: Sequence[str], own: Sequence[str]) -> list[Run]:
         """The runs of the first history that a pointer leads to. own: the pointers that this file should have."""
         found = dict(zip(pointers, await self._look(pointers), strict=True))
         self._missing |= dict.fromkeys(pointer for pointer in own if found[pointer] is None)
         history = next((record.reference for record in found.values() if record is not None), "")
-        return await self._runs_of(history) if history else []
+        return await self.runs_of(history) if history else []
 
-    async def _runs_of(self, history: str) -> list[Run]:
+    async def runs_of(self, history: str) -> list[Run]:
         runs = list[Run]()
         while True:
-            numbers = range(len(runs) + 1, len(runs) + 1 + _RUNS_ASKED)
-            events = ("run", "through", "done")
-            found = await self._look([f"{event}:{history}:{number}" for number in numbers for event in events])
+            # Most histories have one run.
+            numbers = range(len(runs) + 1, len(runs) + 1 + (_RUNS_ASKED if runs else 8))
+            found = await self._look([each.format(f"{history}:{number}") for number in numbers for each in _OF_RUN])
             for place, number in enumerate(numbers):
-                begun, through, done = found[place * len(events) : (place + 1) * len(events)]
+                begun, *later = found[place * len(_OF_RUN) : (place + 1) * len(_OF_RUN)]
                 if begun is None:
                     return runs
-                runs.append(_run(history, number, begun, through, done))
+                runs.append(run_of(history, number, begun, later))
 
     async def begin(self, run: Run, notes: Sequence[tuple[str, str]] = ()) -> Run | None:
         """Record that the run begins. Returns it with its time, or None if another command was first.
@@ -270,13 +311,47 @@ class Register:
         chain = [note(pointer, run.history, flags=TransferFlag.LINKED) for pointer in self._missing]
         chain += [note(note_id, text, flags=TransferFlag.LINKED) for note_id, text in notes]
         await self._write([*chain, note(f"run:{run.history}:{run.number}", run.text)])
-        runs = await self._runs_of(run.history)
+        runs = await self.runs_of(run.history)
         found = runs[run.number - 1] if len(runs) >= run.number else None
         return found if found is not None and found.text == run.text else None
 
     async def note_ids(self, run: Run, ids: Iterable[str]) -> None:
         """Record the ids that a file gives its payments, to compare a later version with them."""
         await self._note_list(run.ids_prefix, ids)
+
+    async def note_paid(self, run: Run, paid: Mapping[str, str]) -> Run:
+        """Prepare a run some of whose lines other files have paid. paid: a line's id -> that of its payment."""
+        run = replace(run, listed=digest(" ".join(map(" ".join, paid.items())))[:12])
+        await self.note_ids(run, (paid.get(each, each) for each in _line_ids(run)))
+        return run
+
+    async def paid(self, run: Run) -> dict[str, str]:
+        """What `note_paid` was given."""
+        paid, own = dict[str, str](), _line_ids(run)
+        async for some in self._list(run.ids_prefix):
+            paid |= {its: listed for listed, its in zip(some, own, strict=False) if listed != its}
+        if next(own, None):
+            raise ConfigError(
+                f"nothing was sent: the ledger has lost which lines of {run.file} other files paid. {AFTER_LOSS}"
+            )
+        return paid
+
+    async def note_sketch(self, run: Run, sketch: Sketch) -> tuple[str, str]:
+        """Record the sketch. Returns the note that makes it the run's."""
+        text, step = sketch.encode(), REFERENCE_LENGTH_MAX
+        name = digest(text)
+        await self._note_list(f"ids:{name}:sketch", (text[at : at + step] for at in range(0, len(text), step)))
+        return f"file:{run.prefix}:sketch", name
+
+    async def sketch(self, run: Run) -> Sketch | None:
+        text = "".join(["".join(some) async for some in self._list(f"ids:{run.sketch}:sketch")]) if run.sketch else ""
+        return Sketch.decode(text) if digest(text) == run.sketch else None
+
+    async def record(self, notes: Iterable[tuple[str, str]]) -> None:
+        """notes: ids and texts."""
+        left = (note(note_id, text) for note_id, text in notes)
+        while some := list(islice(left, ASKED_AT_A_TIME)):
+            await self._write(some)
 
     async def original(self, payments: Fingerprint) -> Original | None:
         """The first file that had these payments."""
@@ -303,14 +378,12 @@ class Register:
 
     async def _note_list(self, prefix: str, items: Iterable[str]) -> None:
         await self._open_accounts()
-        notes = (note(f"{prefix}:{number}", text) for number, text in enumerate(_packed(items), 1))
-        while some := list(islice(notes, ASKED_AT_A_TIME)):
-            await self._write(some)
+        await self.record((f"{prefix}:{number}", text) for number, text in enumerate(_packed(items), 1))
 
     async def ids(self, run: Run) -> AsyncIterator[list[str]]:
         """The ids of the run's payments, in the order of the file, some at a time."""
-        if not (run.has_ids or run.adopted):
-            computed = (f"{run.prefix}:{line}" for line in range(2, run.lines + 1))
+        if not (run.has_ids or run.adopted or run.listed):
+            computed = _line_ids(run)
             while some := list(islice(computed, ASKED_AT_A_TIME)):
                 yield some
             return

@@ -277,7 +277,8 @@ class PayRun:
         options, summary = self._options, self.summary
         certificate = "" if options.certificate is None else str(options.certificate)
         noun = MESSAGE if self._message else options.noun.value
-        start = Start(noun, list(options.addresses), opened.since, options.is_retry, certificate)
+        is_listed = bool(opened.run and opened.run.listed)
+        start = Start(noun, list(options.addresses), opened.since, options.is_retry, certificate, is_listed)
         loop = asyncio.get_running_loop()
         self._started_at = self._answered_at = loop.time()
         self._crew = Crew(

@@ -339,7 +339,7 @@ class Story:
         if told.says("leave out --rest"):
             del self.flags["--rest"]
             return False
-        if not told.says("is another version of"):
+        if not any(map(told.says, ("is another version of", "shares payments with", "was stopped for another"))):
             raise Injustice(f"what now? {told.text}")
         if told.date_after(", started at") < self.month_began:
             return self.call_it_new()

@@ -16,13 +16,12 @@ import msgspec
 
 from raftpay.ledger import (
     Account,
-    AccountRecord,
+    AccountQuery,
     Command,
     CreateAccounts,
     CreateTransfers,
     Ledger,
     Transfer,
-    TransferRecord,
 )
 from raftpay.ledger.slices import at_once
 from raftpay.operations import EpochInfo
@@ -186,7 +185,7 @@ class ScriptedNode:
         if fate in (Fate.UNAVAILABLE, Fate.UNKNOWN, Fate.INVALID, Fate.RESTORED):
             writer.write(encode_error(request.message_id, fate.name.lower(), "as the script says"))
             return
-        is_question = request.method.startswith("lookup")
+        is_question = request.method.startswith(("lookup", "account_transfers"))
         if fate in (Fate.DROP_BEFORE, Fate.LATE):
             if fate is Fate.LATE and not is_question:
                 self._late.append(request)
@@ -208,7 +207,10 @@ class ScriptedNode:
             return
         writer.write(encode_response(request.message_id, (timestamp, numbers)))
 
-    def _look_up(self, request: RpcRequest) -> list[AccountRecord | None] | list[TransferRecord | None]:
+    def _look_up(self, request: RpcRequest) -> object:
+        if request.method == "account_transfers":
+            query, _ = msgspec.msgpack.decode(request.params, type=tuple[AccountQuery, str])
+            return self.ledger.account_transfers(query)
         ids, _ = _LOOKUP.decode(request.params)
         return self.ledger.lookup_accounts(ids) if "accounts" in request.method else self.ledger.lookup_transfers(ids)
 

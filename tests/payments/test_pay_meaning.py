@@ -425,7 +425,7 @@ def test_a_file_may_have_any_name(office: Office) -> None:
     for name in (b"l\xf6hne.csv", b"two\nlines.csv", "löhne ".encode() * 20 + b".csv"):
         office.path = office.path.with_name(os.fsdecode(name))
 
-        assert office.pay(SALARIES.replace("salary", f"salary {len(name)}")) == 0
+        assert office.pay(SALARIES.replace("1000", str(len(name)))) == 0
         assert office.pay() == 6
 
 

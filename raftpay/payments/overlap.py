@@ -1,0 +1,269 @@
+"""Which lines of a file without ids were paid by other files of the remembered days. Called by opening.py.
+
+A line matches a payment that has its payer, payee and amount, and each payment covers one line. Some matches are
+chance. A file is related to this one, and a person is asked, if:
+
+1. more than half of either file matches (a quarter, if that is over ten lines), or of this one with all others; or
+2. more than a few matches also agree in their reference, or in having none; or
+3. one match agrees in a telling reference: one with a digit, or one that no other line has.
+
+Sketches select the related files. The ledger then says exactly what those have paid.
+"""
+
+import asyncio
+import sqlite3
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import closing
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final, NamedTuple, cast
+
+from raftpay.errors import ConfigError
+from raftpay.ledger import Transfer, TransferRecord
+from raftpay.payments import csv_out
+from raftpay.payments.choice import Choice
+from raftpay.payments.earlier import SHOWN_MAX, words
+from raftpay.payments.kept import Checked
+from raftpay.payments.options import PayOptions
+from raftpay.payments.recent import File, Recent
+from raftpay.payments.register import Run, before_payments, note
+from raftpay.payments.sketch import Sketch, bare
+from raftpay.payments.teller import Teller
+
+# Of rule 2. In long files it is one line in a hundred, and in short ones less than a third.
+_FEW: Final = 5
+_TABLES: Final = """
+    CREATE TABLE payment (id UNIQUE, parties, amount, reference, text, file, is_copied, line, differs);
+    CREATE INDEX by_parties ON payment (parties, line, amount, reference);
+    CREATE INDEX by_reference ON payment (reference, line, amount);
+    BEGIN;
+"""
+_MATCH: Final = (
+    "SELECT rowid, id FROM payment INDEXED BY by_parties WHERE parties = ?1 AND line = 0 AND amount = ?2 {} LIMIT 1"
+)
+_RESEMBLING: Final = """
+    SELECT text, file FROM payment WHERE parties = ?1 AND line = 0 AND (is_copied OR (reference = ?3 AND ?3 != ''))
+    UNION ALL SELECT text, file FROM payment WHERE reference = ?3 AND line = 0 AND amount = ?2 AND is_copied LIMIT 1
+"""
+
+
+@dataclass(slots=True)
+class Overlap:
+    """related: the latest run of each related file. paid: the id that a line would get -> the id that has paid it.
+
+    left: lines that are not paid. altered: those of them that resemble a payment for which the file has no line.
+    shown, shown_left: messages about the lines that are altered or paid, and about those that are left.
+    """
+
+    related: list[Run] = field(default_factory=list)
+    paid: dict[str, str] = field(default_factory=dict)
+    left: int = 0
+    altered: int = 0
+    shown: list[str] = field(default_factory=list)
+    shown_left: list[str] = field(default_factory=list)
+
+    @property
+    def unfinished(self) -> list[Run]:
+        """The related files that could pay more if they were run again."""
+        return [run for run in self.related if not run.done_at]
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Lines that were refused, and nothing else, may be paid in another file without a question."""
+        return bool(self.paid or self.altered) or any(not (run.through_at or run.replaced_at) for run in self.related)
+
+
+class _Related(NamedTuple):
+    """is_copied: this file has half of it or more. is_certain: not just by rule 3, which tags may meet by chance."""
+
+    file: File
+    is_copied: bool
+    is_certain: bool
+
+
+class _Line(NamedTuple):
+    number: int
+    payment: Transfer
+    key: int
+    tag: int
+
+
+def _values(payment: Transfer | TransferRecord) -> tuple[str, str, str]:
+    return f"{payment.debit_account} {payment.credit_account}", str(payment.amount), bare(payment.reference)
+
+
+class Comparison:
+    """checked: the lines, with the ids of the chosen run or of what its earlier versions paid."""
+
+    def __init__(self, recent: Recent, checked: Checked, choice: Choice, options: PayOptions) -> None:
+        self._recent, self._checked, self._options = recent, checked, options
+        self._run, self._last = choice.run, choice.earlier[-1] if choice.earlier else None
+        self._own_prefix = f"{choice.run.prefix}:"
+        # The keys that other files have too.
+        self._shared = set[int]()
+        # By key, the unpaid lines that the version before had too. They were compared then.
+        self._known = Counter[int]()
+
+    async def overlap(self) -> Overlap:
+        files = [file for file in self._recent.files.values() if self._concerns(file.run)]
+        self._shared = self._checked.sketch.shared_with(file.sketch for file in files)
+        related = await self._related(files) if self._shared else []
+        if not related:
+            return Overlap()
+        # In a temporary file, because the payments may not fit into memory.
+        with closing(sqlite3.connect("", isolation_level=None)) as base:
+            base.executescript(_TABLES)
+            overlap = Overlap([await self._load(base, each) for each in related])
+            for batch in self._checked if self._last else ():
+                base.executemany("DELETE FROM payment WHERE id = ?", [(event.id,) for event in batch.events])
+            await self._match(base, overlap, differs=False)
+            if overlap.paid or any(each.is_certain for each in related):
+                await self._match(base, overlap, differs=True)
+            await self._describe(base, overlap, self._checked.sketch.shared_with(each.file.sketch for each in related))
+        return overlap
+
+    async def take_over(self, runs: Sequence[Run]) -> None:
+        """Spend the ids that these runs have not paid with, so that no late request or retry can pay a line again.
+
+        Such a file is compared anew when it comes back. One with ids of its own is not, and keeps its other lines.
+        """
+        recent, teller = self._recent, Teller(self._recent.client, is_retry=True)
+        for last in runs:
+            await recent.register.record([(last.replaced_note, "")])
+            for run in await recent.versions(last):
+                sketch = await recent.register.sketch(run) if run.has_ids else None
+                keys = iter(sketch.keys if sketch else ())
+                async for ids in recent.register.ids(run):
+                    ours = [each for each in ids if (key := next(keys, None)) is None or key in self._shared]
+                    if ours:
+                        with before_payments():
+                            notes = [note(each, "replaced by another file") for each in ours]
+                            await teller.pay(notes, deadline_s=recent.deadline_s)
+
+    def _concerns(self, other: Run) -> bool:
+        if self._last is None:
+            # --run says that the payments are new, but for those that were made under the same name.
+            return not self._run.name or other.is_named(self._run.name)
+        was_compared = self._last.content == self._run.content and other.begun_at < self._last.begun_at
+        return other.family != self._run.family and not was_compared
+
+    async def _related(self, files: Sequence[File]) -> list[_Related]:
+        own = await self._new_lines()
+        keys, pairs = own.count(self._shared)
+        counts = [file.sketch.count(self._shared) for file in files]
+        together = Counter[int]()
+        for their_keys, _ in counts:
+            together.update(their_keys)
+        is_mostly_paid = 2 * (together & keys).total() > len(own.keys)
+        replaced_at = self._last.replaced_at if self._last else 0
+        related, slight = [], []
+        for file, (their_keys, their_pairs) in zip(files, counts, strict=True):
+            matches, same, size = (their_keys & keys).total(), their_pairs & pairs, len(file.sketch.keys)
+            smaller = min(size, len(own.keys))
+            is_many = 3 * same.total() >= smaller or same.total() > max(_FEW, smaller // 100)
+            is_many |= 2 * matches > smaller or matches > max(2 * _FEW, smaller // 4)
+            if matches and (is_mostly_paid or is_many or 0 < replaced_at < file.run.begun_at):
+                related.append(_Related(file, 2 * matches >= size, True))
+            elif same:
+                slight.append((file, same))
+        telling = await self._telling({pair for _, same in slight for pair in same}) if slight else set()
+        related += [_Related(file, False, False) for file, same in slight if not telling.isdisjoint(same)]
+        return sorted(related, key=lambda each: each.file.run.begun_at)
+
+    async def _new_lines(self) -> Sketch:
+        """The sketch of the lines that no earlier version accounts for."""
+        if self._last is None:
+            return self._checked.sketch
+        if not self._last.replaced_at and (before := await self._recent.register.sketch(self._last)):
+            self._known, _ = before.count(self._shared)
+            async for line in self._lines():
+                if line.key in self._known and not line.payment.id.startswith(self._own_prefix):
+                    self._known[line.key] -= 1
+        sketch = Sketch()
+        async for line in self._open_lines():
+            sketch.keys.append(line.key)
+            sketch.tags.append(line.tag)
+        return sketch
+
+    async def _telling(self, pairs: set[tuple[int, int]]) -> set[tuple[int, int]]:
+        """Those of the keys and tags whose reference meets rule 3."""
+        tags, uses, references = {tag for _, tag in pairs}, Counter[str](), dict[tuple[int, int], str]()
+        async for _, payment, key, tag in self._lines():
+            if tag in tags and (reference := bare(payment.reference)):
+                uses[reference] += 1
+                if (key, tag) in pairs:
+                    references[key, tag] = reference
+        return {pair for pair, text in references.items() if uses[text] == 1 or any(map(str.isdigit, text))}
+
+    async def _lines(self) -> AsyncIterator[_Line]:
+        keys, tags = iter(self._checked.sketch.keys), iter(self._checked.sketch.tags)
+        for batch in self._checked:
+            for line in map(_Line, batch.lines, cast("list[Transfer]", batch.events), keys, tags):
+                yield line
+            # A long file must not delay Ctrl-C.
+            await asyncio.sleep(0)
+
+    async def _open_lines(self) -> AsyncIterator[_Line]:
+        known = +self._known
+        async for line in self._lines():
+            if not line.payment.id.startswith(self._own_prefix):
+                continue
+            if known[line.key]:
+                known[line.key] -= 1
+            else:
+                yield line
+
+    async def _load(self, base: sqlite3.Connection, related: _Related) -> Run:
+        versions = await self._recent.versions(related.file.run)
+        name, exponents = versions[-1].file, self._options.exponents
+        async for payments in self._recent.payments(versions):
+            rows = [(each.id, *_values(each), words(each, "", exponents), name, related.is_copied) for each in payments]
+            base.executemany("INSERT OR IGNORE INTO payment VALUES (?, ?, ?, ?, ?, ?, ?, 0, NULL)", rows)
+        return versions[-1]
+
+    async def _match(self, base: sqlite3.Connection, overlap: Overlap, *, differs: bool) -> None:
+        """differs: the reference may."""
+        query = _MATCH.format("" if differs else "AND reference = ?3")
+        async for number, payment, key, _ in self._open_lines():
+            is_open = key in self._shared and payment.id not in overlap.paid
+            if is_open and (row := base.execute(query, _values(payment)[: 2 if differs else 3]).fetchone()):
+                now = payment.reference if differs else None
+                base.execute("UPDATE payment SET line = ?, differs = ? WHERE rowid = ?", (number, now, row[0]))
+                overlap.paid[payment.id] = row[1]
+
+    async def _describe(self, base: sqlite3.Connection, overlap: Overlap, unaltered: set[int]) -> None:
+        """unaltered: the keys that a related file has too."""
+        async for number, payment, key, _ in self._open_lines():
+            if payment.id in overlap.paid:
+                continue
+            row = None if key in unaltered else base.execute(_RESEMBLING, _values(payment)).fetchone()
+            overlap.left += 1
+            overlap.altered += row is not None
+            shown = overlap.shown if row else overlap.shown_left
+            if len(shown) < SHOWN_MAX:
+                state = f"altered: paid as {row[0]} by {row[1]}; now" if row else "not paid:"
+                shown.append(f"line {number}, {state} {words(payment, '', self._options.exponents)}")
+        if more := overlap.left - len(overlap.shown) - len(overlap.shown_left):
+            overlap.shown_left.append(f"and {more:,} more")
+        query = "SELECT line, file, text, differs, id FROM payment WHERE line ORDER BY differs IS NULL, line"
+        for number, file, text, now, _ in islice(base.execute(query), SHOWN_MAX):
+            overlap.shown.append(f"line {number}, paid by {file}: {text}{'' if now is None else f'; now {now!r}'}")
+        if len(overlap.paid) > SHOWN_MAX:
+            overlap.shown.append(f"and {len(overlap.paid) - SHOWN_MAX:,} more; {self._write(base.execute(query))}")
+
+    def _write(self, rows: sqlite3.Cursor) -> str:
+        """No line is left out without being named."""
+        report = self._options.report_path
+        path = report.with_name(f"{report.stem.removesuffix('.rejected')}.paid-before.csv")
+        try:
+            with path.open("w", encoding="utf-8", newline="") as file:
+                writer = csv_out.Writer(file)
+                writer.writerow(("line", "paid_by", "paid_as", "reference_now", "id"))
+                writer.writerows(rows)
+        except OSError as error:
+            raise ConfigError(
+                f"some lines were paid by other files, and their list cannot be written to {path}: {error.strerror}. "
+                "Nothing was sent. Choose another folder with --report"
+            ) from error
+        return f"all are listed in {path}"
