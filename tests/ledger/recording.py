@@ -12,7 +12,18 @@ from random import Random
 
 import msgspec
 
-from raftpay.ledger import Access, Account, AccountsQuery, Act, Command, Ledger, Operate, SetSetting, TransferQuery
+from raftpay.ledger import (
+    Access,
+    Account,
+    AccountsQuery,
+    Act,
+    Command,
+    Ledger,
+    Operate,
+    SetSetting,
+    TransferQuery,
+    types,
+)
 from raftpay.ledger.window import WindowSizes
 from raftpay.replica.machine import COMMAND_VERSION, Machine
 from tests.ledger.random_commands import CommandMaker
@@ -20,8 +31,9 @@ from tests.ledger.real import RealBooks
 
 FOLDER = Path(__file__).parent / "recorded"
 SEEDS_WITH_SETTINGS = (40, 41)
+SEEDS_WITH_REPLAYS = range(42, 48)
 # The last ones have results that are rare.
-SEEDS = (*range(40), *SEEDS_WITH_SETTINGS, 61, 152)
+SEEDS = (*range(40), *SEEDS_WITH_SETTINGS, *SEEDS_WITH_REPLAYS, 61, 152)
 SEEDS_WITH_ACTS = 10
 COMMANDS = 50
 SIZES = (3, 7)
@@ -63,6 +75,8 @@ def _made(ledger: Ledger, seed: int) -> Iterator[bytes]:
     for _ in range(COMMANDS):
         if seed < SEEDS_WITH_ACTS or seed in SEEDS_WITH_SETTINGS:
             command = _by_people(command, Random(command.time), has_settings=seed in SEEDS_WITH_SETTINGS)
+        if seed in SEEDS_WITH_REPLAYS and ledger.time:
+            command = _replayed(command, Random(command.time))
         yield bytes((COMMAND_VERSION,)) + msgspec.msgpack.encode(command)
         maker.time, maker.next_expiry = ledger.time, ledger.next_expiry
         maker.created = books.query_transfers(TransferQuery())
@@ -83,6 +97,17 @@ def _by_people(command: Command, dice: Random, *, has_settings: bool) -> Command
         setting = SetSetting(f"test/{dice.randrange(3)}", dice.choice(values), dice.choice([None, *values]))
         requests.append(dice.choice([setting, Act("ann", "set", setting)]))
     return Command(command.time, requests)
+
+
+def _replayed(command: Command, dice: Random) -> Command:
+    """Its requests and their single events as replays, some of them stale."""
+    replays = []
+    for asked in [*command.requests, types.SpendId(f"t{dice.randrange(200)}", 50, 0, "ann")]:
+        events = getattr(asked, "events", [])
+        for request in [asked, *(msgspec.structs.replace(asked, events=[event]) for event in events)]:
+            step = types.Step(request, command.time - 1, [event.id for event in events if dice.random() < 0.3])
+            replays.append(types.Replay([step], 0 if dice.random() < 0.1 else types.TIME_MAX, "operator"))
+    return Command(command.time, replays)
 
 
 def main() -> None:

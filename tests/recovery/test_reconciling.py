@@ -14,6 +14,7 @@ from raftpay.config import load, render_local
 from raftpay.drills.payers import BATCH, TASKS, Payers
 from raftpay.errors import ConfigError
 from raftpay.ledger import (
+    Access,
     Account,
     AccountFlag,
     Act,
@@ -24,6 +25,7 @@ from raftpay.ledger import (
     Operate,
     OperatorAction,
     Transfer,
+    TransferFlag,
 )
 from raftpay.ledger.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
@@ -40,6 +42,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.conftest import QUICK
 from tests.payments.reading import read
+from tests.recovery.test_replaying import HOLD, POST, parted
 from tests.replica.test_replay import CLUSTER, LAST, node
 
 SIZES = WindowSizes()
@@ -222,3 +225,40 @@ def test_books_of_two_clusters_are_not_compared(tmp_path: Path) -> None:
 
     assert (done.exit_code, "Nothing was compared" in done.stderr) == (ExitCode.USAGE, True), done.output
     assert list(tmp_path.glob("lost*")) == []
+
+
+SALE = Transfer("sale", "bank", "ann", 50, flags=TransferFlag.PENDING)
+PAYOUT = Transfer("payout", "ann", "ben", 130)
+CHAIN = CreateTransfers([replace(SALE, flags=TransferFlag.LINKED), Transfer("fee", "bank", "ben", 1)])
+
+
+@pytest.mark.parametrize(
+    ("lost", "decided"),
+    [
+        ([SALE, replace(POST, target_id="sale"), PAYOUT], {"sale": True, "post": True, "payout": True}),
+        # Paid first, it would leave too little for the hold.
+        ([HOLD, POST, replace(PAYOUT, amount=70)], {"hold": True, "post": True, "payout": True}),
+        ([CHAIN, PAYOUT], {"sale": False, "fee": False, "payout": False}),
+        ([CreateTransfers([HOLD], "shop")], {"hold": False}),
+    ],
+)
+def test_no_file_pays_before_a_decision_that_it_depends_on(tmp_path, lost, decided):
+    shop = Act("root", "add_access shop", Access("shop", "payer", b"1", "a"))
+    old, new = parted([*lost, Transfer("gift", "bank", "ann", 1)], shared=[shop])
+
+    with LostFiles(tmp_path / "lost.csv") as files:
+        reconcile(old, new, certain_until=old.time, now_ns=old.time, files=files)
+
+    has_command = map(bool, column(files.decisions.path, "command"))
+    assert [*zip(column(files.decisions.path, "id"), has_command, strict=True)] == [*decided.items()]
+    assert column(files.payments.path, "id") == ["gift"]
+
+
+def test_a_limit_is_lowered_only_after_the_payments_that_used_it(tmp_path):
+    high, low = (Operate(OperatorAction.SET_OVERDRAFT_LIMIT, "ann", limit) for limit in (30, 0))
+    old, new = parted([PAYOUT, Transfer("gift", "bank", "ann", 30), low], shared=[high])
+
+    with LostFiles(tmp_path / "lost.csv") as files:
+        reconcile(old, new, certain_until=old.time, now_ns=old.time, files=files)
+
+    assert (files.of_accounts, column(files.decisions.path, "command")) == (0, ["raftpay account limit ann 0 --minor"])

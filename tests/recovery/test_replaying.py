@@ -8,6 +8,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from raftpay.archive.archive import Archive
+from raftpay.archive.history import SealedFiles
 from raftpay.errors import OutcomeUnknown
 from raftpay.ledger import (
     TIME_MAX,
@@ -36,12 +38,15 @@ from raftpay.ledger.replays import AHEAD, MALFORMED
 from raftpay.ledger.slices import at_once
 from raftpay.ledger.types import Replay, SpendId, Step
 from raftpay.ledger.window import WindowSizes
+from raftpay.money.units import setting_of
 from raftpay.payments.register import CURRENCY, FILES, RUNS, note
 from raftpay.recovery import missing, replaying
 from raftpay.recovery.missing import Choices, all_missing, events_since
 from raftpay.recovery.reconciling import reconcile
 from raftpay.recovery.replaying import bring_back, summed_up
 from raftpay.recovery.undoing import Undoing
+from raftpay.storage.sim_disk import SimDisk
+from tests.archive.histories import PLAIN, run
 from tests.ledger.random_commands import SECOND, CommandMaker
 from tests.ledger.sealed_in_memory import SealedInMemory
 
@@ -327,3 +332,28 @@ def test_a_step_that_no_ledger_can_have_made_changes_nothing(step, result):
 
     assert new.replay([step], planned_at=new.time)[1] == bytes([result])
     assert new.ledger.changes.extent == before
+
+
+def test_refused_ids_come_back_from_sealed_history():
+    archive, new = Archive.open(SimDisk(), "test", PLAIN), Live()
+    old, ids = Ledger(SealedFiles(archive), sizes=SIZES), [f"refused-{number}" for number in range(30)]
+    for id_ in ids:
+        send(old, replace(PAID, id=id_))
+        for segment in old.segments():
+            run(archive.seal(segment.rows()))
+            old.drop_before(segment.number + 1)
+
+    bring_back(partial(missing.lost_refusals, old, archive, new), new, planned_at=0, keeps_going=False)
+
+    assert archive.segments > 1
+    assert at_once(new._history.refusals(ids)) == at_once(old._history.refusals(ids))
+
+
+@pytest.mark.parametrize(("decimals", "back"), [(6, ["other"]), (2, [])])
+def test_nothing_follows_a_unit_that_has_other_decimals_now(decimals, back):
+    then, now = (Act("eve", f"set_unit USDC {number}", setting_of("USDC", number)) for number in (6, decimals))
+    old, new = parted([then, OTHER], [now])
+
+    applied(old, new)
+
+    assert has(new, "other") == back
