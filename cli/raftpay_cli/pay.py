@@ -5,6 +5,8 @@ raftpay.payments.
 import asyncio
 import re
 from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -14,9 +16,11 @@ from click.core import ParameterSource
 
 from raftpay import money
 from raftpay.errors import ConfigError
+from raftpay.money.units import Units
 from raftpay.payments import Layout, Noun, PayOptions, PayRun, Summary, check_file, read_profile
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
+from raftpay.payments.run import try_units
 from raftpay_cli.command import Command, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.interrupts import stopping
@@ -96,7 +100,7 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
             multiple=True,
             metavar="CODE=N",
             help="Accept CODE as a unit of your own with N decimals in this file, like BTC=8; repeatable. "
-            "Other commands show its amounts in minor units.",
+            "Better record them for all commands: `raftpay unit set`.",
         ),
     )
     for decorator in reversed(decorators):
@@ -203,6 +207,7 @@ def _exponent(text: str) -> tuple[str, int]:
 
 def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) -> int:
     if given["check"]:
+        options = options.with_units(_units_at_hand(settings, options))
         summary = check_file(options)
         emit(
             value(options, summary, is_check=True),
@@ -210,7 +215,8 @@ def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) ->
             table=lambda: check_tables(options, summary),
         )
         return ExitCode.REFUSED if summary.rejected else ExitCode.OK
-    summary = asyncio.run(_run(options))
+    run = asyncio.run(_run(options))
+    options, summary = run.options, run.summary
     in_ledger = summary.created + summary.exists
     told = f"{options.path}: {in_ledger} lines are known to be in the ledger, {summary.rejected} were rejected."
     if summary.ending == "done_before":
@@ -222,16 +228,22 @@ def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) ->
     return code
 
 
-async def _run(options: PayOptions) -> Summary:
+def _units_at_hand(settings: Settings, options: PayOptions) -> Units:
+    """--check needs no cluster, but reads amounts as a run would if one answers."""
+    with suppress(ConfigError):
+        reach = replace(options, addresses=[*settings.named_addresses().values()], certificate=settings.certificate())
+        return asyncio.run(try_units(reach)) or {}
+    return {}
+
+
+async def _run(options: PayOptions) -> PayRun:
     """The run with a progress bar. The first Ctrl-C ends it cleanly, the second at once."""
     with progress(options.path.name) as shown:
         run = PayRun(options, on_acknowledged=shown.acknowledged, on_notice=shown.notice)
         task = asyncio.ensure_future(run.pay())
-        with stopping(task, run.stop, shown.notice):
-            try:
-                return await task
-            except asyncio.CancelledError:
-                return run.summary
+        with stopping(task, run.stop, shown.notice), suppress(asyncio.CancelledError):
+            await task
+        return run
 
 
 def _exit_code(summary: Summary) -> ExitCode:

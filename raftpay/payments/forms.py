@@ -299,9 +299,8 @@ def read_currency(text: str, own_currencies: Collection[str] | None) -> str:
         refuse(CreateAccountResult.CURRENCY_INVALID, f"currency is {found}: expected {expected}")
     if own_currencies is not None and currency not in own_currencies:
         try:
-            money.check_listed(
-                currency, otherwise=f"If it is your own unit, counted in whole numbers: --own-currency {currency}"
-            )
+            told = "If it is your own unit, record its decimals with `raftpay unit set`; the cluster must then answer"
+            money.check_listed(currency, otherwise=f"{told}. Or count it in whole numbers: --own-currency {currency}")
         except money.AmountError as error:
             refuse(CreateAccountResult.CURRENCY_INVALID, str(error))
     return currency

@@ -1,14 +1,15 @@
 """The options of a run."""
 
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Final
+from typing import Final, Self
 
 from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.ledger import BATCH_EVENTS_MAX
+from raftpay.money.units import Units, check_agree
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.kept import is_stream
 from raftpay.payments.layout import Layout
@@ -36,7 +37,8 @@ class PayOptions:
     report: where refused lines are written; None for NAME.rejected.csv beside NAME.csv.
     own_currencies: units unknown to ISO 4217 that are not typos; their amounts are whole numbers.
     skips_malformed: send the other lines even if some are malformed. may_ignore_columns: ignore unknown columns.
-    exponents: units of your own that have decimals, with their number, such as {"BTC": 8}.
+    exponents: units of your own that have decimals, with their number, such as {"BTC": 8}. A run adds those
+        that the ledger has recorded, and refuses a contradiction.
     is_run_empty: `run` was given, as "". is_lenient: read the file as `raftpay.ops.pay` does. Both serve programs
         written for release a4edf80.
     layout: what a table does not show about itself, such as which column is which.
@@ -73,6 +75,11 @@ class PayOptions:
         return self.report or path.with_name(
             (path.stem if path.suffix.lower() == ".csv" else path.name) + ".rejected.csv"
         )
+
+    def with_units(self, recorded: Units) -> Self:
+        """Raises ConfigError for a contradiction. A lenient program counts what it does not name in minor units."""
+        check_agree({**dict.fromkeys(self.own_currencies, 0), **self.exponents}, recorded)
+        return self if self.is_lenient else replace(self, exponents={**self.exponents, **recorded})
 
     def check(self) -> None:
         """Raises ConfigError for a value out of range."""

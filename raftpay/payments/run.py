@@ -9,14 +9,15 @@ import signal
 import subprocess
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from operator import attrgetter
 from types import FrameType
 from typing import Final
 
 from raftpay.client import AsyncClient
-from raftpay.errors import ClientError, ConfigError, OutcomeUnknown
+from raftpay.errors import ClientError, ConfigError, OutcomeUnknown, Rejected
 from raftpay.ledger import TransferFlag
+from raftpay.money.units import Units
 from raftpay.payments.crew import TROUBLE_TOLD_EVERY_S, Crew, CrewOptions, Ending
 from raftpay.payments.formats import source_of
 from raftpay.payments.formats.source import Source
@@ -32,8 +33,18 @@ from raftpay.payments.report import Report
 from raftpay.payments.summary import Acknowledgement, Summary
 from raftpay.payments.teller import MESSAGE, Start
 
+_UNITS_S_MAX: Final = 3.0
 _PENDING: Final = int(TransferFlag.PENDING)
 _flags_of: Final = attrgetter("flags")
+
+
+async def try_units(options: PayOptions) -> Units | None:
+    """None unless the cluster answers soon: a flawed file is reported without it, and an undeclared unit is a flaw."""
+    deadline_s = min(options.deadline_s, options.patience_s, _UNITS_S_MAX)
+    with suppress(ClientError):
+        async with AsyncClient(options.addresses, deadline_s=deadline_s, certificate=options.certificate) as client:
+            return await client.units()
+    return None
 
 
 def check_file(options: PayOptions) -> Summary:
@@ -137,6 +148,7 @@ class PayRun:
     ) -> None:
         options.check()
         self._options = options
+        self._knows_units = False
         self._form = form_of(options)
         self._on_acknowledged = on_acknowledged
         self._on_notice = on_notice or (lambda _: None)
@@ -159,6 +171,11 @@ class PayRun:
         self._answered_at = 0.0
 
     @property
+    def options(self) -> PayOptions:
+        """With the ledger's units, once `pay` has learned them."""
+        return self._options
+
+    @property
     def processes(self) -> Sequence[subprocess.Popen[bytes]]:
         """The handles of the living worker processes. Any may be killed at any moment."""
         return () if self._crew is None else self._crew.processes
@@ -179,6 +196,8 @@ class PayRun:
         meanwhile, or workers cannot be kept alive).
         After any of these, and after any early ending, run the same file again: nothing is done twice.
         """
+        if (units := await try_units(self._options)) is not None:
+            self._options, self._knows_units = self._options.with_units(units), True
         with copy_of(self._options) as copy:
             source = source_of(copy, self._options)
             self.summary.understood = source.understood
@@ -194,12 +213,24 @@ class PayRun:
         with source.answering(self.summary, self._on_notice):
             await self._open_and_pay(source)
 
+    async def _open(self, source: Source, client: AsyncClient) -> Opened:
+        if not self._knows_units and (self._options.exponents or self._options.own_currencies):
+            try:
+                self._options.with_units(await client.units())
+            except Rejected as error:
+                raise ConfigError(f"nothing was sent to the ledger: {error}") from error
+            except ClientError as error:
+                raise OutcomeUnknown(
+                    error.args[0], "An earlier run may have paid: run the same command again"
+                ) from error
+        return await open_file(source, client, self._on_notice)
+
     async def _open_and_pay(self, source: Source) -> None:
         options = self._options
         async with AsyncClient(
             options.addresses, deadline_s=options.patience_s, certificate=options.certificate
         ) as client:
-            self._opening = asyncio.ensure_future(open_file(source, client, self._on_notice))
+            self._opening = asyncio.ensure_future(self._open(source, client))
             if self._is_stopping:
                 self._opening.cancel()
             try:

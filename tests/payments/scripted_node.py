@@ -156,6 +156,9 @@ class ScriptedNode:
                         reasons = at_once(self.ledger.queries.lookup_refusals(_LOOKUP.decode(message.params)[0]))
                         writer.write(encode_response(message.message_id, reasons))
                         continue
+                    if message.method == "units":
+                        writer.write(encode_response(message.message_id, {}))
+                        continue
                     if message.method == "status":
                         writer.write(encode_error(message.message_id, "method_not_found", "no part of the script"))
                         continue
