@@ -1,0 +1,113 @@
+"""The same payments give the same ledger and the same statements, whichever way they come."""
+
+import itertools
+import random
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay import AccountQuery
+from tests.app.entrances import BULK, ENTRANCES, by_client, can_express, http_lines, is_account, statements
+
+pytestmark = pytest.mark.long
+_numbers = itertools.count()
+
+
+def move(debit, credit, amount, *flags, **more):
+    return {"debit_account": debit, "credit_account": credit, "amount": amount, "flags": [*flags], **more}
+
+
+def end(flag, target, **more):
+    return {"flags": [flag], "target_id": str(target), **more}
+
+
+def case(ann, *transfers, currency="EUR"):
+    """ann: the fields of that account. Transfers are numbered from 0."""
+    lines = [{"id": "bank"}, {"id": "ann", **ann}, *({"id": str(n), **one} for n, one in enumerate(transfers))]
+    return [line | {"currency": currency} for line in lines]
+
+
+ZERO = {"overdraft_limit": 0}
+TEXTS = {"code": 7, "reference": 'Zoë, "2" ; 3', "metadata": {"order": "17=a"}}
+# With the lines of ann's statement.
+CASES = {
+    "no limit": (case({}, move("ann", "bank", 1234)), "-12.34"),
+    "a limit of 0": (case(ZERO, move("ann", "bank", 1), move("bank", "ann", 5), move("ann", "bank", 5)), "0.05 -0.05"),
+    "a limit": (case({"overdraft_limit": 500}, move("ann", "bank", 501), move("ann", "bank", 500)), "-5.00"),
+    "no surplus": (
+        case({"flags": ["credits_must_not_exceed_debits"]}, move("bank", "ann", 1), move("ann", "bank", 2)),
+        "-0.02",
+    ),
+    "texts": (case(TEXTS, move("bank", "ann", 100, **TEXTS)), "1.00"),
+    "no decimals": (case({}, move("bank", "ann", 1200), currency="JPY"), "1200"),
+    "three decimals": (case({}, move("bank", "ann", 1200), currency="KWD"), "1.200"),
+    "recorded decimals": (
+        case({"overdraft_limit": 50_000}, move("ann", "bank", 50_000), move("ann", "bank", 1), currency="XAU"),
+        "-5.0000",
+    ),
+    "a hold": (
+        case(ZERO, move("bank", "ann", 9), move("ann", "bank", 9, "pending", timeout_s=9000), move("ann", "bank", 1)),
+        "0.09",
+    ),
+    "post and void": (
+        case(
+            {},
+            *[move("ann", "bank", 90, "pending")] * 3,
+            end("post_pending", 0),
+            end("post_pending", 1, amount=40),
+            end("void_pending", 2),
+        ),
+        "-0.90 -0.40",
+    ),
+    "reversals": (case({}, move("bank", "ann", 90), end("reversal", 0, amount=10), end("reversal", 0)), "0.90 -0.10"),
+    "balancing": (case({}, move("bank", "ann", 30), move("ann", "bank", 99, "balancing_debit")), "0.30 -0.30"),
+    "a chain": (case(ZERO, move("bank", "ann", 1, "linked"), move("ann", "bank", 2), move("bank", "ann", 3)), "0.03"),
+}
+
+
+def entered(entrance, lines, client, web):
+    """Sends them under new ids. Returns ann's id, and all that the ledger then has, without ids and times."""
+    prefix, ids = f"e{next(_numbers)}-", ("id", "debit_account", "credit_account", "target_id")
+    entrance([line | {name: prefix + line[name] for name in ids if name in line} for line in lines], client, web)
+    accounts = client.lookup_accounts([prefix + line["id"] for line in lines if is_account(line)])
+    transfers = client.iter_account_transfers(AccountQuery(prefix + "ann"))
+    records = [replace(one, created_at=0) for one in accounts] + [replace(one, id="", timestamp=0) for one in transfers]
+    balances = [line["balance"] for line in http_lines(web, prefix + "ann")]
+    return prefix + "ann", [repr(one).replace(prefix, "") for one in records] + balances
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_a_case_is_the_same_through_every_entrance(name, client, web):
+    lines, statement = CASES[name]
+    client.set_unit("XAU", 4)
+    ann, expected = entered(by_client, lines, client, web)
+
+    for entrance in (one for one in ENTRANCES if can_express(one, lines)):
+        assert entered(entrance, lines, client, web)[1] == expected, entrance.__name__
+    assert statements(web, ann, lines[0]["currency"]) == [statement.split()] * 5
+
+
+def drawn(rng, *, is_plain):
+    """More than a batch of any entrance. Many are refused, so every result depends on the order."""
+    for number in range(1100):
+        sides, amount = rng.choice([("bank", "ann"), ("ann", "bank"), ("ann", "bank")]), rng.randint(1, 999)
+        one = move(*sides, amount, reference=f"order {number}")
+        if not is_plain:
+            target = rng.randint(max(0, number - 9), number)
+            settling = end(rng.choice(["post_pending", "void_pending", "reversal"]), target)
+            one = rng.choices([one, move(*sides, amount, "pending"), settling], [8, 1, 1])[0]
+            one["flags"] += ["linked"] * (rng.random() < 0.5 or number % 500 > 495)
+        yield one
+    yield move("bank", "ann", 1)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_generated_payments_are_the_same_across_batch_borders(seed, client, web):
+    lines = case(ZERO, *drawn(random.Random(seed), is_plain=seed == 0))
+    ann, expected = entered(by_client, lines, client, web)
+
+    for entrance in (one for one in BULK if can_express(one, lines)):
+        assert entered(entrance, lines, client, web)[1] == expected, entrance.__name__
+    first, *others = statements(web, ann, "EUR")
+    assert 100 < len(first) < 1000
+    assert others == [first] * 4
