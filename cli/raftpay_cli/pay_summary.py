@@ -12,7 +12,7 @@ from rich.text import Text
 
 from raftpay import money
 from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
-from raftpay.payments import Noun, PayOptions, Summary, moment
+from raftpay.payments import CurrencyTotal, Noun, PayOptions, Summary, moment
 from raftpay_cli.output import facts, table
 
 SHOWN_REJECTIONS_MAX: Final = 10
@@ -42,19 +42,13 @@ def value(options: PayOptions, summary: Summary, *, is_check: bool = False) -> d
         "sendable" if is_check else "created": summary.created,
         "rejected": summary.rejected,
         "rejected_by_result": dict(summary.rejected_by_result.most_common()),
-        "totals": {
-            currency: {
-                "lines": total.lines,
-                "amount": money.format(total.amount_minor, currency, exponent=options.exponents.get(currency)),
-                "amount_minor": total.amount_minor,
-            }
-            for currency, total in sorted(summary.totals.items())
-        },
+        "totals": _totals(options, summary.totals),
         "first_rejections": [rejection._asdict() for rejection in summary.first_rejections],
         "report": str(summary.report) if summary.report else None,
         "understood": summary.understood,
     }
     if is_check:
+        fields["not_due"] = _totals(options, summary.not_due)
         fields["first_lines"] = [{"line": line, **_cells(options, event)} for line, event in summary.first_events]
     else:
         fields |= {
@@ -71,6 +65,17 @@ def value(options: PayOptions, summary: Summary, *, is_check: bool = False) -> d
             "may_have_happened": summary.may_have_happened,
         }
     return fields
+
+
+def _totals(options: PayOptions, totals: dict[str, CurrencyTotal]) -> dict[str, dict[str, int | str]]:
+    return {
+        currency: {
+            "lines": total.lines,
+            "amount": money.format(total.amount_minor, currency, exponent=options.exponents.get(currency)),
+            "amount_minor": total.amount_minor,
+        }
+        for currency, total in sorted(totals.items())
+    }
 
 
 def tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str]:
@@ -95,7 +100,7 @@ def tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text | str
     if summary.workers_replaced:
         pairs.append(("workers replaced", str(summary.workers_replaced)))
     yield facts(pairs)
-    yield from _total_tables(options, summary, f"{done}, now and before")
+    yield from _total_tables(options, summary.totals, f"{done}, now and before")
     yield from _rejection_tables(summary)
     if summary.is_repeat:
         yield f"No payment was made now. {_again(summary)}"
@@ -125,8 +130,10 @@ def check_tables(options: PayOptions, summary: Summary) -> Iterator[Table | Text
         for row in rows:
             first.add_row(*(row[name] for name in names))
         yield first
-    yield facts([("could be sent", f"{summary.created:,}"), ("malformed", f"{summary.rejected:,}")])
-    yield from _total_tables(options, summary, "could be sent")
+    malformed = summary.rejected - sum(total.lines for total in summary.not_due.values())
+    yield facts([("could be sent", f"{summary.created:,}"), ("malformed", f"{malformed:,}")])
+    yield from _total_tables(options, summary.totals, "could be sent")
+    yield from _total_tables(options, summary.not_due, "not due yet")
     yield from _rejection_tables(summary)
 
 
@@ -164,11 +171,11 @@ def _cells(options: PayOptions, event: Transfer | Account) -> dict[str, str]:
     }
 
 
-def _total_tables(options: PayOptions, summary: Summary, title: str) -> Iterator[Table]:
-    if not summary.totals:
+def _total_tables(options: PayOptions, by_currency: dict[str, CurrencyTotal], title: str) -> Iterator[Table]:
+    if not by_currency:
         return
     totals = table("currency", "lines", "amount", right=("lines", "amount"), title=title)
-    for currency, total in sorted(summary.totals.items()):
+    for currency, total in sorted(by_currency.items()):
         amount = money.format(total.amount_minor, currency, exponent=options.exponents.get(currency))
         totals.add_row(currency, f"{total.lines:,}", amount if options.noun is Noun.PAYMENTS else "")
     yield totals

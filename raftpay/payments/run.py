@@ -68,6 +68,7 @@ def check_file(options: PayOptions) -> Summary:
             summary.count_totals(form, batch.events)
             if report is not None:
                 report.add(batch.rejections)
+        summary.not_due = source.not_due if isinstance(source, MessageSource) else {}
         summary.report = report.finish() if report else None
         summary.report_trouble = report.trouble if report else ""
         summary.ending = "done"
@@ -308,8 +309,9 @@ class PayRun:
         options, summary = self._options, self.summary
         certificate = "" if options.certificate is None else str(options.certificate)
         noun = MESSAGE if self._message else options.noun.value
-        is_listed = bool(opened.run and opened.run.listed)
-        start = Start(noun, list(options.addresses), opened.since, options.is_retry, certificate, is_listed)
+        # Releases that recorded no sketch took a workbook's references as they are stored, not as they are shown.
+        may_differ = bool(opened.run and (opened.run.listed or not (opened.run.sketch or opened.run.adopted)))
+        start = Start(noun, list(options.addresses), opened.since, options.is_retry, certificate, may_differ)
         loop = asyncio.get_running_loop()
         self._started_at = self._answered_at = loop.time()
         self._crew = Crew(

@@ -62,6 +62,7 @@ class Summary:
     is_repeat: every line had been answered before this run, which made no payment.
     report: where the rejected lines are, if there are any. report_trouble: why some are missing there, or "".
     first_events: of a check, the first lines and what they were read as.
+    not_due: of a check, the rejected payments that only wait for their date, by currency.
     made_ids: lines that gave no id. is_adopted: release a4edf80 began the file, so it was paid before begun_at.
     understood: how the file was read. is_message: it is in ISO 20022. answer: where its answer was written.
     """
@@ -92,6 +93,7 @@ class Summary:
     is_message: bool = False
     answer: Path | None = None
     first_events: list[tuple[int, Transfer | Account]] = field(default_factory=list)
+    not_due: dict[str, CurrencyTotal] = field(default_factory=dict)
 
     @property
     def lines(self) -> int:

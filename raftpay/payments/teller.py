@@ -32,7 +32,7 @@ _UNUSED: Final = int(CreateTransferResult.AMOUNT_INVALID)
 class Start(Struct, frozen=True, array_like=True):
     """What a worker is told first. noun: "payments", "accounts" or MESSAGE, what its batches hold.
 
-    since, is_retry, is_listed: as of Teller. certificate: a path, "" for none.
+    since, is_retry, may_differ: as of Teller. certificate: a path, "" for none.
     """
 
     noun: str
@@ -40,7 +40,7 @@ class Start(Struct, frozen=True, array_like=True):
     since: int = 0
     is_retry: bool = False
     certificate: str = ""
-    is_listed: bool = False
+    may_differ: bool = False
 
 
 class Strange(IntEnum):
@@ -68,11 +68,13 @@ def is_same_payment(paid: TransferRecord, line: Transfer) -> bool:
 
 class Teller:
     """since: ledger time; payments made before it do not belong to this file, whatever their id. is_retry: see
-    above. is_listed: some lines have the ids of what other files paid, perhaps with another reference.
+    above. may_differ: a line counts as paid if its id has paid the same payer, payee and amount.
     """
 
-    def __init__(self, client: AsyncClient, *, since: int = 0, is_retry: bool = False, is_listed: bool = False) -> None:
-        self._is_listed = is_listed
+    def __init__(
+        self, client: AsyncClient, *, since: int = 0, is_retry: bool = False, may_differ: bool = False
+    ) -> None:
+        self._may_differ = may_differ
         self._client = client
         self._since = since
         self._is_retry = is_retry
@@ -130,7 +132,7 @@ class Teller:
             if record is None:
                 # A standby was promoted between the two requests. The next write is told so.
                 raise OutcomeUnknown(f"{transfers[place].id} was in the ledger a moment ago", "Send the same again")
-            is_paid = self._is_listed and is_same_payment(record, transfers[place])
+            is_paid = self._may_differ and is_same_payment(record, transfers[place])
             numbers[place] = self._second_look(record, _EXISTS if is_paid else numbers[place])
 
     def _is_doubtful(self, sent: Transfer, number: int) -> bool:

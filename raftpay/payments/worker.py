@@ -38,7 +38,7 @@ class Worker:
     def __init__(self, start: Start, client: AsyncClient) -> None:
         self._start = start
         self._client = client
-        self._teller = Teller(client, since=start.since, is_retry=start.is_retry, is_listed=start.is_listed)
+        self._teller = Teller(client, since=start.since, is_retry=start.is_retry, may_differ=start.may_differ)
 
     async def answer(self, batch: RpcRequest) -> bytes:
         """The response: a byte for each event, the number of its result. The codes of errors are those of a node."""

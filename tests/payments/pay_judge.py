@@ -302,7 +302,8 @@ class Story:
         """Whether the payments that it speaks of cannot be those that are meant now."""
         if told.says("All of this file was paid by"):
             return told.date_after("was paid by") < self.month_began
-        return told.says("No payment was made now") and told.date_after(", since") < self.month_began
+        is_repeat = told.says("No payment was made now") and not told.says("already paid 0")
+        return is_repeat and told.date_after(", since") < self.month_began
 
     def call_it_new(self) -> bool:
         if self.has_ids:

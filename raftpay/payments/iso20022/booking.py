@@ -3,7 +3,7 @@
 The record is in the register (register.py), under ids that a token for the debtor's accounts alone may use too:
 
     iso:ACCOUNT:DIGEST        -> CONTENT KIND MSGID    written before the first payment; other content is refused (DU01)
-    iso:ACCOUNT:DIGEST:done                            every payment has its final status
+    iso:ACCOUNT:DIGEST:done                            every payment has its final status; its metadata has the day
 
 A payment has one id and no next one. RJCT tells the sender to pay in another message, so it must stay true for ever.
 """
@@ -20,9 +20,10 @@ from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.layouts import ORDER
 from raftpay.payments.iso20022.message import ID_PREFIX, TX_PREFIX, Message, message_digest
 from raftpay.payments.iso20022.parsing import MessageError
-from raftpay.payments.register import CURRENCY, FILES, RUNS, moment, note
+from raftpay.payments.register import CURRENCY, DAY_NS, FILES, RUNS, moment, note
 
 _DONE: Final = ":done"
+_DAY: Final = "execution_date"
 _R: Final = CreateTransferResult
 
 
@@ -68,6 +69,8 @@ async def _record(client: AsyncClient, message: Message, deadline_s: float | Non
     outcomes = await client.create_transfers(chain, deadline_s=deadline_s)
     done, *found = await client.lookup_transfers([ids[0] + _DONE, *ids], read="linearizable", deadline_s=deadline_s)
     if found[0] is not None and found[0].reference == text:
+        if done is not None:
+            _check_day(message, done)
         return Record(found[0].timestamp, done.timestamp if done else 0, outcomes[0].result is _R.CREATED)
     if other := next(filter(None, found), None):
         raise MessageError(
@@ -85,13 +88,27 @@ async def _record(client: AsyncClient, message: Message, deadline_s: float | Non
     )
 
 
+def _check_day(message: Message, done: TransferRecord) -> None:
+    """Next month's wages from the same template would be answered ACSC, although no money moves."""
+    # Older releases recorded no day. The message was due when it was done, in some time zone.
+    day = done.metadata.get(_DAY) or moment(done.timestamp + DAY_NS).split()[0]
+    if message.day > day:
+        raise MessageError(
+            "DU01",
+            f"the MsgId {message.id} was completed at {moment(done.timestamp)} with the same payments for an earlier "
+            "date. Send that message unchanged to learn which were made. Only if these are further payments, such as "
+            "next month's, give them a new MsgId",
+        )
+
+
 async def finish(client: AsyncClient, message: Message, *, deadline_s: float | None = None) -> int:
     """Record that every payment has its final status. Returns since when, or 0 if the register takes no record.
 
     Raises ClientError: then the ledger may have been restored, and have lost payments that it confirmed.
     """
     done_id = message.record_ids[0] + _DONE
-    await client.create_transfer(note(done_id), deadline_s=deadline_s)
+    metadata = {_DAY: message.day} if message.day else None
+    await client.create_transfer(replace(note(done_id), metadata=metadata), deadline_s=deadline_s)
     (done,) = await client.lookup_transfers([done_id], read="linearizable", deadline_s=deadline_s)
     return done.timestamp if done else 0
 

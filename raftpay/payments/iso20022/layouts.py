@@ -108,12 +108,12 @@ _RETURN: Final = Layout(
 _ORDER_03: Final = replace(_ORDER, block=_block("ReqdExctnDt"))
 LAYOUTS: Final = {
     # 002 and 003 are German variants.
-    **dict.fromkeys(("pain.001.001.03", "pain.001.002.03", "pain.001.003.03"), _ORDER_03),
-    **dict.fromkeys(("pain.001.001.09", "pain.001.001.10", "pain.001.001.11"), _ORDER),
-    "pacs.008.001.08": _TRANSFER,
-    "pacs.004.001.09": _RETURN,
+    **dict.fromkeys(("pain.001.002.03", "pain.001.003.03"), _ORDER_03),
+    **{f"{ORDER}.001.{version:02}": _ORDER_03 if version < 8 else _ORDER for version in range(3, 14)},
+    **{f"{TRANSFER}.001.{version:02}": _TRANSFER for version in range(8, 15)},
+    **{f"{RETURN}.001.{version:02}": _RETURN for version in range(9, 16)},
 }
-EXPECTED: Final = "pain.001.001.03 or .09 to .11, pacs.008.001.08 or pacs.004.001.09"
+EXPECTED: Final = "pain.001.001.03 to .13, pacs.008.001.08 to .14 or pacs.004.001.09 to .15"
 
 
 def name_in(namespace: str) -> str:

@@ -78,6 +78,7 @@ class Message:
 
     count: of its payments. content: their digest, which ignores formatting, dates, and the UETRs of a pain.001.
     debtors: the first DEBTORS_MAX accounts that it debits. record_ids: under which the ledger remembers its MsgId.
+    day: the last execution date of a pain.001, like 2026-12-31; "" for other messages.
     returns: its first DEBTORS_MAX returns, whose debtors only the ledger knows.
     """
 
@@ -86,6 +87,7 @@ class Message:
         self.debtors: dict[str, None] = {}
         self.returns: list[Transfer] = []
         self.record_ids: list[str] = []
+        self.day = ""
         self._now = datetime.datetime.now(datetime.UTC)
         self._created = self._now
         self._digest = ""
@@ -199,6 +201,8 @@ class Message:
         debtor = read_account(block, "DbtrAcct")
         date = next((path for path in ("ReqdExctnDt/Dt", "ReqdExctnDt/DtTm") if path in block), "ReqdExctnDt")
         self._shared = (read_id(block, "PmtInfId", is_required=True), debtor, self._due(block, date))
+        day = self.parser.header["GrpHdr/CreDtTm"] if block[date].startswith(_AT_ONCE) else block[date]
+        self.day = max(self.day, day[: len(_AT_ONCE)])
         self._block_number += 1
         if self._is_new_debtor(debtor):
             # Not only for the first: without its first block, a message must not pay the others again.

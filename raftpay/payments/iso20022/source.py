@@ -17,13 +17,13 @@ from raftpay.payments.kept import Copy
 from raftpay.payments.lines import Line, Rejection
 from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.register import before_payments
-from raftpay.payments.summary import Summary
+from raftpay.payments.summary import CurrencyTotal, Summary
 
 
 class MessageSource(Source):
     """It is checked while it is read, once: `read` raises ConfigError for any flaw, at the latest after the last line.
 
-    record: what the ledger knows of it.
+    record: what the ledger knows of it. not_due: the payments whose date is still to come, by currency.
     """
 
     is_message = True
@@ -33,6 +33,7 @@ class MessageSource(Source):
         _check_options(options)
         self.message = Message()
         self.record = booking.Record()
+        self.not_due: dict[str, CurrencyTotal] = {}
         # None if it is only checked.
         self._statuses: status.Statuses | None = None
         self._is_read = False
@@ -43,6 +44,10 @@ class MessageSource(Source):
             for number, (payment, names) in enumerate(message.read(self.copy.file), 1):
                 if statuses is not None:
                     statuses.add(names)
+                if names.due:
+                    total = self.not_due.setdefault(payment.currency, CurrencyTotal())
+                    total.lines += 1
+                    total.amount_minor += payment.amount or 0
                 yield number, Rejection(number, payment.id, *status.why_not_due(names.due)) if names.due else payment
         except MessageError as error:
             raise self._refused(error) from error

@@ -1,7 +1,8 @@
 """Messages for the tests, written without raftpay's own writers, and an independent check of what raftpay writes.
 
 mock-bank validates pain.002 and camt.053. No installed package has the schema of pacs.002, so the order of its elements
-is checked here. With ISO20022_XSD set to a folder of the published schemas, every message is also validated by those.
+is checked here. Every message is also validated by the published schemas, if there are any in the folder
+ISO20022_XSD, or else in shared/iso20022/xsd beside the checkout.
 """
 
 import os
@@ -15,6 +16,8 @@ import sepaxml
 from lxml import etree
 from mockbank import schema
 
+XSD = Path(os.environ.get("ISO20022_XSD") or Path(__file__).parents[4] / "shared/iso20022/xsd")
+HAS_XSD = XSD.is_dir() or bool(os.environ.get("ISO20022_XSD"))
 FIRM, ANN, BOB = "DE89370400440532013000", "NL91ABNA0417164300", "GB29NWBK60161331926819"
 UETRS = [f"8a562c67-ca16-48ba-b074-{number:012d}" for number in range(200)]
 _PACS002_ORDER = {
@@ -103,9 +106,9 @@ def pacs004(*payments, message_id="R1", original="M1", return_id="back"):
 
 @cache
 def _schema(name):
-    folders = [Path(sepaxml.__file__).parent / "schemas", *map(Path, filter(None, [os.environ.get("ISO20022_XSD")]))]
+    folders = [XSD, Path(sepaxml.__file__).parent / "schemas"]
     path = next((folder / f"{name}.xsd" for folder in folders if (folder / f"{name}.xsd").exists()), None)
-    assert path or len(folders) == 1, f"ISO20022_XSD has no {name}.xsd"
+    assert path or not HAS_XSD, f"{XSD} has no {name}.xsd"
     return path and etree.XMLSchema(etree.parse(path))
 
 

@@ -158,6 +158,21 @@ def test_a_payment_waits_for_its_date(office):
     assert office.received() == 2000
 
 
+def test_a_check_shows_the_total_of_what_is_not_due(office):
+    assert office.pay(pain001(office.payment("E1", amount="12.5", date="2999-01-01")), "--check") == 1
+    assert "malformed 0 not due yet" in office.said
+    assert "EUR 1 12.50" in office.said
+
+
+def test_the_same_message_for_a_later_date_is_not_called_paid(office):
+    january, february = (pain001(office.payment("E1", date=f"2026-0{month}-05")) for month in (1, 2))
+
+    answers = [statuses(office.post(order)[0].xml) for order in (january, february, january)]
+
+    assert answers == [["ACSC", "ACSC"], ["RJCT DU01"], ["ACSC", "ACSC"]]
+    assert office.received() == 1000
+
+
 def test_an_interbank_transfer_is_known_by_its_own_id_under_any_message_id(office):
     payments = office.payment("E1", uetr=UETRS[10]), office.payment("E2", transaction_id="T10")
 

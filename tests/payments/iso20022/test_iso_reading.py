@@ -6,6 +6,7 @@ import re
 from itertools import chain, repeat
 
 import pytest
+from lxml import etree
 from sepaxml import SepaTransfer
 
 from raftpay.payments import PayOptions, check_file
@@ -17,6 +18,7 @@ from tests.payments.iso20022.messages import (
     ANN,
     BOB,
     FIRM,
+    HAS_XSD,
     UETRS,
     Payment,
     pacs004,
@@ -50,6 +52,24 @@ def test_the_messages_of_these_tests_are_valid():
         "FIToFICstmrCdtTrf",
         "PmtRtr",
     ]
+
+
+@pytest.mark.skipif(not HAS_XSD, reason="answers and statements meet no published schema: set ISO20022_XSD")
+def test_the_published_schemas_judge_these_tests():
+    with pytest.raises(etree.DocumentInvalid):
+        valid(TRANSFER.replace(b"SLEV", b"NONE"))
+
+
+@pytest.mark.parametrize(
+    ("data", "first", "last"),
+    [(ORDER, 3, 13), (TRANSFER, 8, 14), (RETURN, 9, 15)],
+    ids=["pain.001", "pacs.008", "pacs.004"],
+)
+def test_every_version_gives_the_same_transfers(data, first, last):
+    for version in range(first, last + 1):
+        other = re.sub(rb'\d\d">', b'%02d">' % version, data, count=1)
+
+        assert read(re.sub(rb"</?Dt>", b"", other) if version < 8 else other) == read(data)
 
 
 def test_an_order_becomes_transfers_with_their_end_to_end_ids():
