@@ -6,6 +6,7 @@ decide, then call this; history.py, queries.py and digest.py read the tables. Th
 the same tables (native/applying_books.pxi).
 """
 
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -30,6 +31,7 @@ CLOSING: Final = CLOSING_DEBIT | CLOSING_CREDIT
 
 # The event behind an expiry row: no id, no reference, and no client sent it.
 _EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
+_STEPS_PER_PROGRESS: Final = 128
 
 
 class Switch(NamedTuple):
@@ -59,9 +61,11 @@ class Books:
         "failed_ids",
         "forgets",
         "histories",
+        "on_progress",
         "pendings",
         "prefix",
         "settings",
+        "steps",
         "switch",
         "totals",
         "transaction_id",
@@ -82,6 +86,14 @@ class Books:
         self.switch: Switch | None = None
         self.forgets = False
         self.caller = self.prefix = self.transaction_id = ""
+        self.steps = 0
+        self.on_progress: Callable[[], None] = lambda: None
+
+    def step(self) -> None:
+        """Counts an event that Python tries or compares. Neither the count nor the callback is part of the state."""
+        self.steps += 1
+        if not self.steps % _STEPS_PER_PROGRESS:
+            self.on_progress()
 
     def serve(self, caller: str) -> None:
         """Begins a request of this caller."""

@@ -55,6 +55,7 @@ class AccountOpener:
 
     def create(self, event: Account, time: int) -> CreateAccountResult:
         """Opens the account, or returns why not. time: the event's, nanoseconds."""
+        self._books.step()
         refusal = self._refusal(event)
         if refusal is not None:
             return refusal

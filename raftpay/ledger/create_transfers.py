@@ -135,6 +135,7 @@ class TransferCreator:
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         """Enters the transfer, or returns why not. time: the event's, nanoseconds."""
+        self._books.step()
         transfer_id, flags, transfers = event.id, event.flags, self._transfers
         if flags & ~_KNOWN_FLAGS or (flags & MAKER_ONLY and self.version < CALLERS_VERSION):
             return CreateTransferResult.RESERVED_FLAG
@@ -184,6 +185,7 @@ class TransferCreator:
 
     def compare(self, event: Transfer, found: Movement) -> CreateTransferResult:
         """EXISTS, or the first field in which the two differ."""
+        self._books.step()
         account_ids = self._accounts.ids
         if not is_visible(self._books, found):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT

@@ -55,6 +55,9 @@ __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
 # So much log is applied in a few milliseconds.
 LITTLE_BYTES: Final = 64 * 1024
 
+# A leader that has just been busy waits so many times as long for a majority before it steps down.
+_BUSY_PATIENCE = 4
+
 
 class Engine:
     """One member of the group.
@@ -106,6 +109,7 @@ class Engine:
         self.leader_commit_index: int | None = None
         # When a leader next speaks to its followers.
         self._heartbeat_due_s = 0.0
+        self._kept_alive_s = float("-inf")
         if snapshots is not None and snapshots.index > 0:
             # Everything in the snapshot is committed and applied. Stock loads its dump on the first tick (line 623).
             self.stock.applied_index = self.stock.commit_index = snapshots.index
@@ -243,11 +247,20 @@ class Engine:
 
     def _tick_as_leader(self) -> None:
         self._commit()
-        self.stock.tick_as_leader(fallback_timeout_s=2 * self.pace.election_timeout_max_s)
+        timeout_s = 2 * self.pace.election_timeout_max_s
+        # After long work the replies are still unread, and the followers have the same work to do.
+        patience = _BUSY_PATIENCE if now() - self._kept_alive_s < 2 * timeout_s else 1
+        self.stock.tick_as_leader(fallback_timeout_s=patience * timeout_s)
         self.applier.advance()
         if self.stock.role == LEADER and now() > self._heartbeat_due_s:
             self._speak()
         self.changes.tick()
+
+    def keep_alive(self) -> None:
+        """Send heartbeats if they are overdue. Changes nothing else, so it may be called while an entry is applied."""
+        if self.stock.role == LEADER and now() > max(self._heartbeat_due_s, self._kept_alive_s) + self.pace.heartbeat_s:
+            self._kept_alive_s = now()
+            self._send_heartbeats(self.replication.connected())
 
     def advance(self) -> None:
         """Do what an event has made possible: apply, answer reads. The rest needs a tick."""

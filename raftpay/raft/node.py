@@ -435,6 +435,11 @@ class RaftNode:
         self._engine.applier.is_paused = True
         return lambda: self._driver.act(self._engine.applier.resume)
 
+    def keep_alive(self) -> None:
+        """Call it during work that blocks the event loop, so that the followers do not elect another leader."""
+        if not self.failure.done():
+            self._engine.keep_alive()
+
     def cannot_serve(self, why: str) -> None:
         """Ask another node to lead, unless one was asked a moment ago."""
         self._handover.cannot_serve(why)

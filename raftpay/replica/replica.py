@@ -131,6 +131,7 @@ class Replica:
         self.machine.on_sample = raft.notes.books.sampled
         self.sealing = Sealing(self.ledger, self.archive, self.background, loop.time)
         self.machine.on_applied.append(self.sealing.look)
+        self.ledger.on_progress = raft.keep_alive
         self.machine.on_loaded = self.sealing.tend_index
         self.jobs = Jobs(self._parts.steps(loop))
         self.machine.on_job = lambda job: self.jobs.run(job, raft.pause_applying())

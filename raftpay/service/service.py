@@ -126,6 +126,8 @@ class Service:
             ):
                 raise TooLargeError(f"params: found {call.size_bytes} bytes, expected at most {REQUEST_BYTES_MAX}")
             request = read()
+            if call.size_bytes > REQUEST_BYTES_MAX:
+                self._raft.keep_alive()
             if caller.accounts and (complaint := complaint_about(operation, entry.uses, request, caller.accounts)):
                 call.refuse(FORBIDDEN, refusal(caller.name, caller.accounts, complaint))
                 return
