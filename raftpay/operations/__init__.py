@@ -40,6 +40,12 @@ from raftpay.operations.recovery import Predecessor as Predecessor
 from raftpay.operations.recovery import ShippingInfo as ShippingInfo
 from raftpay.operations.recovery import Standing as Standing
 from raftpay.operations.recovery import Welcome as Welcome
+from raftpay.operations.relays import Nanoseconds, RelayAction, RelayReply, RelayReport, Word
+from raftpay.operations.status import ExpiringClient as ExpiringClient
+from raftpay.operations.status import NodeStatus as NodeStatus
+from raftpay.operations.status import PeerInfo as PeerInfo
+from raftpay.operations.status import ScrubInfo as ScrubInfo
+from raftpay.operations.status import UsageInfo as UsageInfo
 
 # Linearizable reads see every write that was answered before they were sent; local ones see what the node knows. A
 # number of seconds: the answer may lack only writes that were answered less than so long before.
@@ -235,6 +241,17 @@ class OldAccess(Request, frozen=True):
     name: str
 
 
+class OfRelay(Request, frozen=True):
+    report: RelayReport
+
+
+class RelayAct(Request, frozen=True):
+    action: RelayAction
+    endpoint: Word
+    event: Word = ""
+    time: Nanoseconds = 0
+
+
 # ---- replies --------------------------------------------------------------------------------------------------------
 
 
@@ -250,128 +267,6 @@ class StateDigest(Struct, frozen=True):
 
     index: int
     digest: str
-
-
-class PeerInfo(Struct, frozen=True):
-    """Another node, as seen by the one that was asked. match_index: how far its log is known to agree.
-
-    clock_offset_s: how far its clock is ahead of the cluster's time; None if the node that was asked has not led.
-    is_voter: whether its vote and its acknowledgements count; if not, it is a learner.
-    """
-
-    name: str
-    connected: bool
-    match_index: int | None = None
-    is_voter: bool = True
-    clock_offset_s: float | None = None
-
-
-class ScrubInfo(Struct, kw_only=True):
-    """What a node has found by rereading its disk since its start.
-
-    passes: over everything. last_pass_ended: nanoseconds since the epoch, 0 for never; last_pass_bytes: how much it
-        read.
-    found, repaired: the number of damaged files. damaged: those not repaired yet, each with the reason.
-    """
-
-    passes: int = 0
-    last_pass_ended: int = 0
-    last_pass_bytes: int = 0
-    found: int = 0
-    repaired: int = 0
-    damaged: list[str] = []
-
-
-class UsageInfo(Struct, frozen=True):
-    """What a node has used since its start. processor_s: on all cores together.
-
-    sent_bytes: in messages to the other nodes. written_bytes: to files; a disk writes whole blocks.
-    """
-
-    processor_s: float
-    sent_bytes: int
-    written_bytes: int
-
-
-class ExpiringClient(Struct, frozen=True):
-    """A client whose certificate, as the node saw it last, has less than 30 days left."""
-
-    client: str
-    left_s: float
-
-
-class NodeStatus(Struct, frozen=True, kw_only=True):
-    """How a node sees itself and the cluster. The indexes are log indexes; see the Raft paper for their meaning.
-
-    leader, leader_address: the name and client address of the leader, as far as this node knows.
-    is_ready: whether it leads and serves; writes are taken if the ledger is open (`epoch`). is_voter: whether it counts
-        for majorities; if not, it is a learner or no member.
-    snapshot_index: the last entry in the newest snapshot on its disk; 0 for none.
-    command_version: of new log entries: the newest that every member can apply.
-    members_index: of the entry with the current members; 0 while the node knows none, because it is new or being
-        rebuilt.
-    ledger_time: of the last event applied, nanoseconds since the epoch.
-    clock_offset_s: how far its machine's clock is ahead of the cluster's time; None if unknown.
-    clock_error_max_s: from the cluster file; a clock that is off by more than half of it is wrong.
-    scrub: the damage found on its disk. founding_id: the bootstrap id of its data, 0 for none.
-    standing: of its ledger: `live`, `unconfirmed` (the backup target may name a successor), `unopened`, `fenced` (its
-        lease has ended), `leaderless`, `standby` or `closed`; "" from a node of an older release.
-    waits_for: what keeps it from taking part and what to do, "" if nothing does.
-    refusal: why it takes no payments although it leads an open ledger, and what to do; "" if it does, or does not lead.
-    certificate_expires_s: when its certificate or its CA expires, in seconds since the epoch; None without TLS.
-    shipping: None if the cluster file names no backup target. following: None if this is no standby.
-    is_compiled: whether it runs the compiled ledger; if not, the same in Python, several times slower.
-    usage: None from a node of an older release.
-    restored_to: the option with which a restore to an earlier point filled its disk, such as "--before ID"; or "".
-    failed_entry: the log entry at which its last run stopped, and why, until it is past that; or "".
-    """
-
-    name: str
-    cluster_id: str
-    version: str
-    role: str
-    is_ready: bool = False
-    is_voter: bool = True
-    leader: str | None
-    leader_address: str | None
-    term: int
-    commit_index: int
-    applied_index: int
-    last_index: int
-    synced_index: int
-    snapshot_index: int = 0
-    command_version: int = 0
-    members_index: int = 1
-    ledger_time: int
-    clock_offset_s: float | None = None
-    clock_error_max_s: float = 10.0
-    accounts: int
-    transfers: int
-    pendings: int
-    uptime_s: float
-    has_quorum: bool
-    peers: list[PeerInfo]
-    scrub: ScrubInfo = msgspec.field(default_factory=ScrubInfo)
-    founding_id: int = 0
-    epoch: EpochInfo = EpochInfo()
-    standing: str = ""
-    waits_for: str = ""
-    refusal: str = ""
-    certificate_expires_s: float | None = None
-    shipping: ShippingInfo | None = None
-    following: FollowingInfo | None = None
-    is_compiled: bool = False
-    usage: UsageInfo | None = None
-    restored_to: str = ""
-    failed_entry: str = ""
-    expiring_clients: list[ExpiringClient] = []
-    data_directory: str
-    pid: int
-
-    @property
-    def leads(self) -> bool:
-        """Whether it leads with a majority behind it: an isolated node may still believe that it leads."""
-        return self.is_ready and self.has_quorum
 
 
 class MemberInfo(Struct, frozen=True):
@@ -572,6 +467,8 @@ class Operations:
         "Sends the lineage that the client knows, and returns that of this ledger. If they differ, writes on this "
         "connection are refused (`restored`).",
     )
+    report_relay = Write(OfRelay, RelayReply, Role.READER, "Stores a relay's own position and lease.", look_at=None)
+    steer_relay = Write(RelayAct, str, Role.ADMIN, "Steers a relay's endpoint.", look_at="`raftpay relay status`")
     list_access = Query(Question, list[AccessInfo], Role.ADMIN, "The access list.")
     add_access = Write(
         NarrowAccess,

@@ -26,6 +26,7 @@ from raftpay.service.authority import Authority
 from raftpay.service.calls import Call
 from raftpay.service.openings import described
 from raftpay.service.protection import Protection
+from raftpay.service.relays import RelayTable
 from raftpay.storage.disk import RealFile
 from raftpay.storage.restore_point import read_restore_point
 
@@ -36,6 +37,7 @@ class Overview:
         self._raft, self._ledger, self._scrubbing = replica.raft, replica.ledger, replica.scrubbing
         self._machine, self._protection = replica.machine, protection
         self._replica, self._restored_to = replica, read_restore_point(replica.disk)
+        self._relays = RelayTable(replica)
         self._started = time.monotonic()
         self.authority = Authority(replica, protection)
 
@@ -141,6 +143,7 @@ class Overview:
                 for left_s, name in ([] if tls is None else tls.expiring_clients())
                 if name not in ledger.access or ledger.access[name].role
             ],
+            relays=self._relays.endpoints(),
             data_directory=str(self._config.nodes[self._name].data),
             pid=os.getpid(),
         )

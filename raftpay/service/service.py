@@ -11,6 +11,7 @@ from time import gmtime, strftime
 from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftpay import operations
 from raftpay.config import MIB, ClusterConfig
@@ -45,6 +46,7 @@ from raftpay.service.own_accounts import Uses, complaint_about, only_theirs, ref
 from raftpay.service.protection import Protection
 from raftpay.service.questions import LIGHT_ROWS_MAX
 from raftpay.service.reads import LinearizableReads
+from raftpay.service.relays import Relays
 from raftpay.service.tails import Tails, changes_after
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
@@ -100,6 +102,7 @@ class Service:
         self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])
         self.writes = LimitedWrites(config, replica, self.group_commit, self.reads)
         self.after_loss = AfterLoss(replica, self.group_commit)
+        self.relays = Relays(replica, self.group_commit)
         self.acts = Acts(config, replica, self.group_commit, self._refusals)
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
@@ -147,6 +150,12 @@ class Service:
             at = strftime("%Y-%m-%d %H:%M:%S UTC", gmtime(since // 10**9))
             lost = f"the ledger was restored as of {at}: payments acknowledged after that may be missing"
         return f"{lost}, and sending one again would pay it again. Nothing was written"
+
+    def _status(self, call: Call, _: Request) -> None:
+        status = self.overview.status(self.group_commit.refusal)
+        if current(call.caller, self._ledger.access).accounts:
+            status = replace(status, relays=[one for one in status.relays if one.owner == call.caller.name])
+        call.answer(status)
 
     def _log_in(self, call: Call, asked: operations.Token) -> None:
         caller = bearer(asked.token, self._ledger.access)
@@ -330,7 +339,7 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.changes: Entry(lambda s, *a: s.tails.submit(*a), _NONE, _changes),
     Operations.trial_balance: _query(_trial_balance, _ALL),
     Operations.state_digest: Entry(Service._state_digest, _NONE),
-    Operations.status: Entry(lambda s, call, _: call.answer(s.overview.status(s.group_commit.refusal)), _NONE),
+    Operations.status: Entry(Service._status, _NONE),
     Operations.indicators: Entry(lambda s, call, asked: call.answer(s.samples(asked.after_s)), _NONE),
     Operations.members: Entry(lambda s, call, _: call.answer(s.overview.members()), _NONE),
     Operations.found: Entry(lambda s, *a: s.acts.found(*a), _ALL, is_guarded=False),
@@ -344,6 +353,8 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.hand_over: Entry(lambda s, *a: s.acts.hand_over(*a), _ALL, is_guarded=False),
     Operations.log_in: Entry(Service._log_in, _NONE),
     Operations.greet: Entry(lambda s, *a: s.overview.greet(*a), _NONE),
+    Operations.report_relay: Entry(lambda s, call, q: s.relays.report(call, q.report), _NONE, is_guarded=False),
+    Operations.steer_relay: Entry(lambda s, *a: s.relays.steer(*a), _ALL),
     Operations.list_access: _query(_access_list, _ALL),
     Operations.add_access: Entry(lambda s, *a: s.acts.add_access(*a), _ALL),
     Operations.remove_access: Entry(lambda s, *a: s.acts.remove_access(*a), _ALL, is_guarded=False),

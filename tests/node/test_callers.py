@@ -23,6 +23,7 @@ READING = WATCHING | {
     "trial_balance",
     "units",
     "changes",
+    "report_relay",
     "lookup_transactions",
     "lookup_refusals",
 }
@@ -43,6 +44,7 @@ MAY = {
         "remove_member",
         "hand_over",
         "list_access",
+        "steer_relay",
         "add_access",
         "remove_access",
     },
@@ -141,6 +143,8 @@ def test_long_questions_wait_within_a_budget_and_short_ones_still_get_in(
 def test_every_write_of_a_client_that_knows_another_lineage_is_refused(run_cluster) -> None:
     # These are needed before a restored ledger is opened.
     exempt = {"found", "open_books", "take_over", "add_member", "remove_member", "hand_over", "remove_access"}
+    # A relay goes on after a loss, to tell its receivers.
+    exempt |= {"report_relay"}
 
     async def scenario() -> None:
         async with run_cluster() as cluster:
