@@ -3,23 +3,51 @@
 import asyncio
 import contextlib
 import signal
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
+import msgspec
+from rich.table import Table
 
 from raftpay.client import AsyncClient
+from raftpay.errors import ConfigError
 from raftpay.log import BackgroundHandler, log_through
+from raftpay.operations import Operations, RelayAct
+from raftpay.operations.relays import EndpointInfo
 from raftpay.relay import endpoints
-from raftpay.relay.relay import relay as run_relay
-from raftpay_cli.command import Command, pass_settings
+from raftpay.relay.metrics import serving_metrics
+from raftpay.relay.relay import Relay, send_test, sender_of
+from raftpay_cli.command import ShortGroup, global_options, pass_settings
 from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger import open_client
+from raftpay_cli.output import duration, emit, say, second, table
+from raftpay_cli.periods import nanoseconds
 from raftpay_cli.settings import Settings
 
+_file = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+_endpoint = click.argument("endpoint")
 
-@click.command(cls=Command)
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
-@pass_settings
-def relay(settings: Settings, file: Path) -> int:
+
+class RelayGroup(ShortGroup):
+    usual = "run"
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Global options may come first, and a relay's file may be called like a command."""
+        sizes = {one.opts[0]: 1 if getattr(one, "is_flag", False) else 2 for one in self.params}
+        at = 0
+        while at < len(args) and args[at].partition("=")[0] in sizes:
+            at += sizes.get(args[at], 1)
+        args = args[at:] + args[:at]
+        if args and args[0] in self.commands and args[0] not in args[1:]:
+            with contextlib.suppress(ConfigError):
+                endpoints.load(Path(args[0]))
+                args = [self.usual, *args]
+        return super().parse_args(ctx, args)
+
+
+@click.group(cls=RelayGroup, params=global_options(), subcommand_metavar="FILE | COMMAND …")
+def relay() -> None:
     """Send the ledger's events to the webhooks and NATS streams in FILE: in order, and at least once.
 
     \b
@@ -29,24 +57,155 @@ def relay(settings: Settings, file: Path) -> int:
     after = "end"  # or "start", for the whole history
     kinds = ["transfer.*", "hold.posted"]
 
-    It needs the role `reader`, keeps its positions in relay-positions/ beside FILE, and retries for ever. SIGTERM or
-    Ctrl-C stops it. It exits with 1 if its token is refused, or if the ledger was restored with loss.
+    `raftpay relay FILE` is short for `raftpay relay run FILE`. The commands that steer an endpoint work from any host,
+    need the role `admin`, and are logged in the ledger.
     """
-    configured = endpoints.load(file)
-    addresses = list(settings.named_addresses().values())
 
-    async def run() -> None:
-        async with AsyncClient(addresses, deadline_s=settings.deadline_s, certificate=settings.certificate()) as client:
-            task = asyncio.create_task(run_relay(client, configured, file.parent))
-            for number in (signal.SIGINT, signal.SIGTERM):
-                asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-            with contextlib.suppress(asyncio.CancelledError):
-                await task
+
+def _client(settings: Settings) -> AsyncClient:
+    addresses = list(settings.named_addresses().values())
+    return AsyncClient(addresses, deadline_s=settings.deadline_s, certificate=settings.certificate())
+
+
+@relay.command()
+@_file
+@click.option("--metrics", metavar="HOST:PORT", help="Serve /metrics and /healthz here, without TLS or a token.")
+@click.option("--allow-copy", is_flag=True, help="Also send from a test copy. Receivers cannot tell the difference.")
+@pass_settings
+def run(settings: Settings, file: Path, metrics: str | None, allow_copy: bool) -> int:
+    """Run a relay for the endpoints in FILE.
+
+    It needs the role `reader`, keeps its positions in the cluster, and retries for ever. A second relay with the same
+    file and token stands by. SIGHUP reloads secrets and certificates. SIGTERM or Ctrl-C stops it once the requests in
+    flight are answered. It exits with 1 if its token is refused, or if no endpoint can go on after a restore.
+    """
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    configured = endpoints.load(file)
+
+    async def serve() -> None:
+        async with _client(settings) as client:
+            running = Relay(client, configured, file.parent, allows_copy=allow_copy)
+            async with serving_metrics(metrics, running.followers) if metrics else contextlib.nullcontext():
+                task, loop = asyncio.create_task(running.run()), asyncio.get_running_loop()
+                loop.add_signal_handler(signal.SIGHUP, running.reload)
+                for number in (signal.SIGINT, signal.SIGTERM):
+                    loop.add_signal_handler(number, task.cancel)
+                with contextlib.suppress(asyncio.CancelledError):
+                    await task
 
     handler = BackgroundHandler(2)
     log_through(handler)
     try:
-        asyncio.run(run())
+        asyncio.run(serve())
     finally:
         handler.wait_written()
+    return ExitCode.OK
+
+
+@relay.command()
+@pass_settings
+def status(settings: Settings) -> int:
+    """Show each endpoint's lag and last error.
+
+    Exits with 1 if one is failing, stopped or without a relay.
+    """
+    with open_client(settings) as client:
+        found = client.status().relays
+    emit({"endpoints": msgspec.to_builtins(found)}, is_json=settings.is_json, table=lambda: _shown(found))
+    return ExitCode.OK if all(one.state == "ok" for one in found) else ExitCode.REFUSED
+
+
+def _shown(found: list[EndpointInfo]) -> Iterator[Table | str]:
+    if not found:
+        yield "No relay has reported to this cluster. Relays do once they and all nodes are upgraded."
+        return
+    names = {one.id: one.name if sum(other.name == one.name for other in found) == 1 else one.id for one in found}
+    numbers = "events behind", "lag", "reported"
+    shown = table("endpoint", "state", *numbers, "host", "token", right=numbers, whole=["endpoint"])
+    for one in found:
+        lags = f"{one.lag_events:,}", duration(one.lag_s), f"{duration(one.silent_s)} ago"
+        shown.add_row(names[one.id], one.state, *lags, one.host, one.owner)
+    yield shown
+    for one in found:
+        if one.error:
+            what = f"event {one.event}" if one.event else "last error"
+            yield f"{names[one.id]}: {what} at {second(one.error_time)} UTC: {one.error}"
+
+
+def _steer(settings: Settings, act: RelayAct, result: str) -> int:
+    async def ask() -> str:
+        async with _client(settings) as client:
+            return await client._ask(Operations.steer_relay, act)
+
+    id_ = asyncio.run(ask())
+    settings.settle(done := f"{id_.partition('@')[0]} {result}.")
+    emit({"endpoint": id_, "action": act.action}, is_json=settings.is_json, table=lambda: [done])
+    return ExitCode.OK
+
+
+@relay.command()
+@_endpoint
+@click.argument("event")
+@pass_settings
+def skip(settings: Settings, endpoint: str, event: str) -> int:
+    """Leave out one event, and go on with the next.
+
+    EVENT is its cursor, as `raftpay relay status` shows it. ENDPOINT will not get it, unless you replay it.
+    """
+    return _steer(settings, RelayAct("skip", endpoint, event), f"will go on without {event}")
+
+
+@relay.command()
+@_endpoint
+@click.option("--from", "begin", required=True, metavar="DATE", help="A day or an instant: 2026-01-01T09:00+01:00.")
+@pass_settings
+def replay(settings: Settings, endpoint: str, begin: str) -> int:
+    """Send the events since a time again.
+
+    They keep their ids: a receiver that does not drop repeats handles them twice. An endpoint that has not got as far
+    stays where it is.
+    """
+    since = nanoseconds(begin)
+    result = f"will get the events since {second(since)} UTC again"
+    return _steer(settings, RelayAct("replay", endpoint, time=since), result)
+
+
+@relay.command()
+@_endpoint
+@pass_settings
+def resume(settings: Settings, endpoint: str) -> int:
+    """Try an endpoint again now, also after a 410."""
+    return _steer(settings, RelayAct("resume", endpoint), "will be tried again")
+
+
+@relay.command()
+@_endpoint
+@pass_settings
+def forget(settings: Settings, endpoint: str) -> int:
+    """Remove a retired endpoint from the cluster.
+
+    Its position is gone then: a relay without a copy in its folder would begin at `after` again.
+    """
+    return _steer(settings, RelayAct("forget", endpoint), "is forgotten")
+
+
+@relay.command()
+@_file
+@_endpoint
+@pass_settings
+def test(settings: Settings, file: Path, endpoint: str) -> int:
+    """Send a `relay.test` event to an endpoint of FILE.
+
+    It needs no cluster, and moves no position. Exits with 1 if the event is not confirmed.
+    """
+    configured = endpoints.load(file)
+    names = [name for name in configured.by_name if endpoint in (name, name.partition(".")[2])]
+    if len(names) != 1:
+        raise ConfigError(f"endpoint: found {endpoint!r}, expected one of {', '.join(configured.by_name)}")
+    try:
+        asyncio.run(send_test(sender_of(configured, names[0], file.parent)))
+    except endpoints.DeliveryError as error:
+        say(f"{names[0]} has not confirmed the test event: {error}")
+        return ExitCode.REFUSED
+    emit({"endpoint": names[0]}, is_json=settings.is_json, table=lambda: [f"{names[0]} has confirmed the test event."])
     return ExitCode.OK

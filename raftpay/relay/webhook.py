@@ -1,23 +1,35 @@
 """Delivers events as Standard Webhooks (standardwebhooks.com): a POST, signed over its id, its time and its body."""
 
 import base64
+import contextlib
 import hmac
-import ssl
+import io
+import math
 import time
+from collections.abc import Sequence
+from email.utils import mktime_tz, parsedate_tz
+from hashlib import blake2b
+from http import HTTPStatus
 from pathlib import Path
 from typing import Final
 
 import aiohttp
-import msgspec
 from yarl import URL
 
 import raftpay
 from raftpay.addresses import is_loopback
-from raftpay.app.views import ChangeView
 from raftpay.errors import ConfigError
-from raftpay.relay.endpoints import DeliveryError, Webhook
+from raftpay.relay.endpoints import ANSWER_S_MAX, BYTES_MAX, DeliveryError, Webhook
+from raftpay.relay.events import SHORT_BYTES_MAX, Event
+from raftpay.times import timestamp_of
 
-ANSWER_S_MAX: Final = 15.0
+# Under the 1 MiB that nginx takes by default.
+BATCH_BYTES: Final = 1_000_000
+RETRY_AFTER_S_MAX: Final = 86_400.0
+# After a 413, requests stay smaller for so long.
+_SMALLER_S: Final = 60.0
+_ENVELOPE_BYTES: Final = 100
+_REPLY_BYTES_MAX: Final = 256 * 1024
 _SECRET_BYTES_MIN: Final = 24
 _RECIPE: Final = 'echo "whsec_$(openssl rand -base64 32)"'
 
@@ -38,52 +50,133 @@ def _secrets_in(path: Path) -> list[bytes]:
     return secrets
 
 
+def _url_of(key: str, text: str) -> tuple[URL, str]:
+    """It without user and password, and those as the value of a header. Raises ConfigError, which quotes neither."""
+    try:
+        url = URL(text)
+        is_valid = url.scheme in ("http", "https") and url.host
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        raise ConfigError(f"{key}: expected one that begins with https:// and a host; in a password, write / as %2F")
+    pair = f"{url.user or ''}:{url.password or ''}"
+    encoded = pair.encode("latin-1" if max(pair) <= "\xff" else "utf-8")
+    return url.with_user(None), "" if pair == ":" else f"Basic {base64.b64encode(encoded).decode()}"
+
+
+def pause_of(retry_after: str) -> float:
+    """Seconds or a date (RFC 9110, 10.2.3), in seconds from now; 0 if it is neither."""
+    pause_s = 0.0
+    with contextlib.suppress(ValueError, OverflowError):
+        if retry_after.isdigit():
+            pause_s = float(retry_after)
+        elif date := parsedate_tz(retry_after):
+            pause_s = mktime_tz(date) - time.time()
+    return min(max(pause_s, 0.0), RETRY_AFTER_S_MAX)
+
+
 class WebhookSender:
     """folder: that of the configuration file. Raises ConfigError."""
 
-    def __init__(self, endpoint: Webhook, folder: Path, tls: ssl.SSLContext) -> None:
-        try:
-            self._url = URL(endpoint.url)
-        except ValueError as error:
-            raise ConfigError(f"url: {error}") from error
-        if self._url.scheme not in ("http", "https") or not self._url.host:
-            raise ConfigError("url: expected one that begins with https:// and a host")
-        if self._url.scheme == "http" and not (is_loopback(self._url.host) or endpoint.allow_http):
+    def __init__(self, endpoint: Webhook, folder: Path) -> None:
+        self._url, login = _url_of("url", endpoint.url)
+        self._proxy, proxy_login = _url_of("proxy", endpoint.proxy) if endpoint.proxy else (None, "")
+        is_near = all(is_loopback(url.host or "") for url in (self._url, self._proxy) if url)
+        if self._url.scheme == "http" and not (is_near or endpoint.allow_http):
             raise ConfigError("url: payments would cross the network in the clear. Use https, or set allow_http = true")
-        self._secrets, self._tls = _secrets_in(folder / endpoint.secret_file), tls
+        self._secrets, self._tls = _secrets_in(folder / endpoint.secret_file), endpoint.tls(folder)
+        self._headers = {"Content-Type": "application/json", "User-Agent": f"raftpay/{raftpay.__version__}"}
+        self._headers |= {"Authorization": login} if login else {}
+        self._proxy_headers = {"Proxy-Authorization": proxy_login} if proxy_login else {}
+        if self._url.scheme == "http":  # There is no CONNECT to carry them.
+            self._headers |= self._proxy_headers
+        self.events_max, self.concurrency = endpoint.batch or 1, endpoint.concurrency
+        self._is_batch = endpoint.batch is not None
+        self._bytes_max = (endpoint.bytes_max or (BATCH_BYTES if self._is_batch else BYTES_MAX)) - _ENVELOPE_BYTES
+        self._smaller_bytes, self._smaller_until = 0, -math.inf
         self._session: aiohttp.ClientSession | None = None
 
-    async def send(self, event: ChangeView) -> None:
-        """Raises DeliveryError unless the answer is a 2xx."""
-        body = msgspec.json.encode({"type": event.kind, "timestamp": event.time, "data": event})
+    async def send(self, events: Sequence[Event]) -> int:
+        """Returns how many of the first events got a 2xx; 0 to be called again. Raises DeliveryError."""
+        bodies = self._fitting(events)
+        status, retry_after = await self._post(events[: len(bodies)], bodies)
+        # With Retry-After, a 413 is temporary.
+        if status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE and not retry_after:
+            if len(bodies) > 1:
+                self._smaller_bytes, self._smaller_until = sum(map(len, bodies)) // 2, time.monotonic() + _SMALLER_S
+                return 0
+            if len(bodies[0]) > SHORT_BYTES_MAX:
+                status, retry_after = await self._post(events[:1], [events[0].within(0)])
+        if status == HTTPStatus.GONE:
+            raise DeliveryError("it answered 410, so it wants no more events; `raftpay relay resume` goes on", math.inf)
+        if not 200 <= status < 300:
+            raise DeliveryError(f"it answered {status}", pause_of(retry_after))
+        return len(bodies)
+
+    def _fitting(self, events: Sequence[Event]) -> list[bytes]:
+        bodies: list[bytes] = []
+        room = self._smaller_bytes if time.monotonic() < self._smaller_until else self._bytes_max
+        for event in events:
+            body = event.within(self._bytes_max)
+            room -= len(body) + 1
+            if room < 0 and bodies:
+                break
+            bodies.append(body)
+        return bodies
+
+    def _signed(self, events: Sequence[Event], bodies: Sequence[bytes]) -> tuple[bytes, dict[str, str]]:
+        id_, kind, data = events[0].cursor, events[0].kind, bodies[0]
+        if self._is_batch:
+            # A retry may hold more events, and must then not pass for a repeat.
+            cursors = " ".join(event.cursor for event in events).encode()
+            id_, kind, data = (
+                f"batch-{blake2b(cursors, digest_size=16).hexdigest()}",
+                "batch",
+                b"[%b]" % b",".join(bodies),
+            )
+        body = b'{"type":"%b","timestamp":"%b","data":%b}' % (
+            kind.encode(),
+            timestamp_of(events[0].time).encode(),
+            data,
+        )
         now = str(int(time.time()))
-        signed = f"{event.cursor}.{now}.".encode() + body
+        signed = f"{id_}.{now}.".encode() + body
         signatures = (base64.b64encode(hmac.digest(secret, signed, "sha256")).decode() for secret in self._secrets)
-        headers = {
-            "Content-Type": "application/json",
-            "User-Agent": f"raftpay/{raftpay.__version__}",
-            "webhook-id": event.cursor,
-            "webhook-timestamp": now,
-            "webhook-signature": " ".join(f"v1,{signature}" for signature in signatures),
-        }
+        signature = " ".join(f"v1,{one}" for one in signatures)
+        return body, self._headers | {"webhook-id": id_, "webhook-timestamp": now, "webhook-signature": signature}
+
+    async def _post(self, events: Sequence[Event], bodies: Sequence[bytes]) -> tuple[int, str]:
+        """The status of the reply, and its Retry-After."""
+        body, headers = self._signed(events, bodies)
         self._session = self._session or aiohttp.ClientSession(
-            timeout=aiohttp.ClientTimeout(ANSWER_S_MAX), cookie_jar=aiohttp.DummyCookieJar(), auto_decompress=False
+            connector=aiohttp.TCPConnector(limit=self.concurrency, ssl=self._tls),
+            timeout=aiohttp.ClientTimeout(ANSWER_S_MAX),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            auto_decompress=False,
+            max_field_size=_REPLY_BYTES_MAX,
+            max_line_size=_REPLY_BYTES_MAX,
         )
         try:
-            # A redirect would name an endpoint that the configuration does not.
             async with self._session.post(
-                self._url, data=body, headers=headers, allow_redirects=False, ssl=self._tls
+                self._url,
+                # aiohttp warns of bytes above 1 MiB.
+                data=body if len(body) <= BATCH_BYTES else io.BytesIO(body),
+                headers=headers,
+                # A redirect would name an endpoint that the configuration does not.
+                allow_redirects=False,
+                proxy=self._proxy,
+                proxy_headers=self._proxy_headers or None,
             ) as reply:
-                status, pause = reply.status, reply.headers.get("Retry-After", "")
+                return reply.status, reply.headers.get("Retry-After", "")
         except TimeoutError:
             raise DeliveryError(f"no answer within {ANSWER_S_MAX:g} s") from None
+        except aiohttp.ClientHttpProxyError as error:
+            raise DeliveryError(f"the proxy answered {error.status}") from error
         except aiohttp.ClientConnectorError as error:
             raise DeliveryError(f"no connection: {error.os_error}") from error
-        except aiohttp.ClientError as error:
-            # Its text may quote the URL, and so a password in it.
+        except Exception as error:
+            # aiohttp lets errors of other types through. Their text may quote the URL, and so a secret in it.
             raise DeliveryError(f"no valid answer ({type(error).__name__})") from error
-        if not 200 <= status < 300:
-            raise DeliveryError(f"it answered {status}", float(pause) if pause.isascii() and pause.isdigit() else 0.0)
 
     async def aclose(self) -> None:
         if self._session is not None:

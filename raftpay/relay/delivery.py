@@ -1,0 +1,159 @@
+"""Sends an endpoint's events in their order, and retries.
+
+1. An event is sent only after, or together with, those before it: all of them, or with `concurrency` those that share
+   an account with it.
+2. The position is before the oldest event that is not confirmed, so a crash repeats events and loses none.
+3. Only a few pages are in memory, however long the backlog is.
+"""
+
+import asyncio
+import logging
+import math
+import random
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
+from itertools import islice
+from typing import Final
+
+from raftpay.log import log_line
+from raftpay.operations.relays import ERROR_LENGTH_MAX
+from raftpay.relay.endpoints import DeliveryError
+from raftpay.relay.events import Event
+from raftpay.relay.jetstream import JetStreamSender
+from raftpay.relay.position import Position
+from raftpay.relay.webhook import WebhookSender
+
+_log: Final = logging.getLogger("raftpay.relay")
+PAUSE_S_FIRST: Final = 0.2
+PAUSE_S_MAX: Final = 300.0
+WAITING_BYTES_MAX: Final = 16 * 1024 * 1024
+_WAITING_EVENTS_MIN: Final = 1000
+_LOOK_S: Final = 0.1
+Sender = WebhookSender | JetStreamSender
+
+
+class Delivery:
+    """not_before: the end of a Retry-After, by the monotonic clock. confirmed, failures: counts of events, attempts."""
+
+    def __init__(self, sender: Sender, position: Position) -> None:
+        self.sender, self._position, self._name = sender, position, position.path.name
+        self.confirmed = self.failures = 0
+        self.not_before = -math.inf
+        self._in_flight, self._is_draining = 0, False
+        # From the oldest unconfirmed event on.
+        self._waiting: deque[Event] = deque()
+        self._waiting_bytes = 0
+        self._failing: dict[str, int] = {}
+        self._added, self._removed = asyncio.Event(), asyncio.Event()
+
+    def reset(self) -> None:
+        self._waiting, self._waiting_bytes, self._failing, self._is_draining = deque(), 0, {}, False
+        self._position.progress.event, self._position.progress.is_stopped = "", False
+
+    async def drain(self) -> None:
+        """Begins no more requests, and waits for those in flight."""
+        self._is_draining = True
+        while self._in_flight:  # noqa: ASYNC110 - rare, and so it costs a request nothing
+            await asyncio.sleep(_LOOK_S / 10)
+
+    async def run(self, pages: AsyncIterator[list[Event]]) -> None:
+        """Until the pages end. What is not confirmed by then is dropped. Raises their error, in a group."""
+        slots, latest = asyncio.Semaphore(self.sender.concurrency), dict[str, asyncio.Task[None]]()
+        tasks = set[asyncio.Task[None]]()
+
+        async def send_after(earlier: list[asyncio.Task[None]], event: Event) -> None:
+            while earlier:
+                await earlier.pop()
+            async with slots:
+                await self.deliver([event])
+            for account in event.accounts:
+                if latest[account] is asyncio.current_task():
+                    del latest[account]
+
+        async with asyncio.TaskGroup() as group:
+            if self.sender.concurrency == 1:
+                tasks.add(group.create_task(self._send_in_order()))
+            async for events in pages:
+                for event in events if self.sender.concurrency > 1 else ():
+                    if not event.is_done:
+                        earlier = [latest[account] for account in event.accounts if account in latest]
+                        tasks.add(task := group.create_task(send_after(earlier, event)))
+                        task.add_done_callback(tasks.discard)
+                        latest.update(dict.fromkeys(event.accounts, task))
+                await self._add(events)
+            await self.drain()
+            for task in tasks:
+                task.cancel()
+
+    async def _add(self, events: list[Event]) -> None:
+        """Returns when there is room for more."""
+        self._waiting += events
+        self._waiting_bytes += sum(len(event.body) for event in events)
+        self._advance()
+        self._added.set()
+        wanted = max(_WAITING_EVENTS_MIN, 2 * self.sender.events_max, 32 * self.sender.concurrency)
+        while len(self._waiting) > wanted or self._waiting_bytes > WAITING_BYTES_MAX:
+            self._removed.clear()
+            await self._removed.wait()
+
+    def _advance(self) -> None:
+        waiting, progress = self._waiting, self._position.progress
+        while waiting and waiting[0].is_done:
+            event = waiting.popleft()
+            progress.cursor = event.cursor
+            self._waiting_bytes -= len(event.body)
+        progress.waiting_since = waiting[0].time if waiting else 0
+        self._removed.set()
+
+    async def _send_in_order(self) -> None:
+        while True:
+            await self._added.wait()
+            while self._waiting:
+                await self.deliver(list(islice((e for e in self._waiting if not e.is_done), self.sender.events_max)))
+            self._added.clear()
+
+    async def deliver(self, events: Sequence[Event]) -> None:
+        """Returns when the first is confirmed, and perhaps more."""
+        first, pause_s = events[0], PAUSE_S_FIRST
+        while not first.is_done:
+            try:
+                await self._attempt(events[: self.sender.events_max])
+            except DeliveryError as error:
+                wait_s, pause_s = pause_s * random.uniform(0.5, 1), min(2 * pause_s, PAUSE_S_MAX)
+                self.not_before = max(self.not_before, time.monotonic() + error.pause_s)
+                self.fail(first, str(error), retry_s=max(wait_s, error.pause_s))
+                await asyncio.sleep(wait_s)
+        if self._failing.pop(first.cursor, None) is not None:
+            self._show_failing()
+            log_line(_log, logging.INFO, "delivered after all", endpoint=self._name, event=first.cursor)
+
+    async def _attempt(self, events: Sequence[Event]) -> None:
+        while self._is_draining or not self._position.is_held or time.monotonic() < self.not_before:  # noqa: ASYNC110 - leases and pauses end by the clock
+            await asyncio.sleep(_LOOK_S)
+        self._in_flight += 1
+        try:
+            count = await self.sender.send(events)
+        finally:
+            self._in_flight -= 1
+        for event in events[:count]:
+            event.is_done = True
+        self.confirmed += count
+        self._advance()
+
+    def fail(self, event: Event, why: str, *, retry_s: float = math.inf) -> None:
+        progress = self._position.progress
+        progress.error = why.encode("unicode_escape").decode()[:ERROR_LENGTH_MAX]
+        progress.error_time = time.time_ns()
+        progress.is_stopped |= retry_s == math.inf
+        self.failures += 1
+        self._failing[event.cursor] = event.time
+        self._show_failing()
+        fields = {"endpoint": self._name, "event": event.cursor, "why": why}
+        if retry_s == math.inf:
+            log_line(_log, logging.ERROR, "endpoint stopped", **fields)
+        else:
+            log_line(_log, logging.WARNING, "not delivered; later events wait", **fields, retry_s=round(retry_s, 1))
+
+    def _show_failing(self) -> None:
+        self._position.progress.event = min(self._failing, key=self._failing.__getitem__, default="")

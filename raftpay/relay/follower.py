@@ -1,0 +1,245 @@
+"""Follows the ledger for one endpoint, while this relay has its lease.
+
+1. No event is skipped, unless an operator has named it.
+2. After a loss, `ledger.rewound` comes before any other event. That holds even if the position has survived: the
+   receiver may have got further from a relay that was lost too.
+3. An endpoint whose receiver is not known to handle that event stops instead.
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import cache, partial
+from typing import Final, TypeVar
+
+from raftpay.app.events import Encoder
+from raftpay.client import AsyncClient
+from raftpay.client.changes import PAGE_EVENTS, without_internal
+from raftpay.errors import ClientError, ConfigError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
+from raftpay.ledger import ChangePage
+from raftpay.ledger.cursors import lineage_of, order_of
+from raftpay.log import log_line
+from raftpay.operations.relays import RelayOrders
+from raftpay.relay.delivery import PAUSE_S_FIRST, Delivery, Sender
+from raftpay.relay.endpoints import Endpoint
+from raftpay.relay.events import Event, cursor_before
+from raftpay.relay.position import Position
+
+_log: Final = logging.getLogger("raftpay.relay")
+SAVE_S: Final = 0.2
+_WAIT_S: Final = 4.0
+Reply = TypeVar("Reply")
+
+
+async def patiently(ask: Callable[[], Awaitable[Reply]]) -> Reply:
+    while True:
+        try:
+            return await ask()
+        except NotCommitted as error:
+            log_line(_log, logging.WARNING, "no node answers; still trying", why=error.args[0])
+            await asyncio.sleep(PAUSE_S_FIRST)
+
+
+class Source:
+    """The ledger, as all endpoints of a relay read it."""
+
+    def __init__(self, client: AsyncClient, *, allows_copy: bool) -> None:
+        self.client, self.encoder, self.allows_copy = client, Encoder(), allows_copy
+
+    def check_real(self, *, is_copy: bool) -> None:
+        if is_copy and not self.allows_copy:
+            raise ConfigError(
+                "this ledger is a test copy (restore --copy), and receivers would take its payments for real. Nothing "
+                "was sent. If the file names only test receivers, add --allow-copy"
+            )
+
+    async def page(self, after: str, *, limit: int = 1, wait_s: float = 0.0) -> ChangePage:
+        page = await patiently(partial(self.client.changes_page, after, limit=limit, wait_s=wait_s))
+        self.check_real(is_copy=page.is_copy)
+        return page
+
+
+def _lineage_of(page: ChangePage) -> str:
+    """The ledger's newest."""
+    return page.losses[-1].lineage if page.losses else lineage_of(page.cursor)
+
+
+class Follower:
+    """lost: why it cannot go on from its position, if so. next_sender: to take the place of the present one."""
+
+    def __init__(self, source: Source, endpoint: Endpoint, sender: Sender, position: Position) -> None:
+        self._source, self._endpoint, self._takes = source, endpoint, cache(endpoint.takes)
+        self.name, self.position, self.delivery = position.path.name, position, Delivery(sender, position)
+        self.lost: Rejected | None = None
+        self.next_sender: Sender | None = None
+        self._orders = RelayOrders()
+        self._sending: asyncio.Task[None] | None = None
+        self._role = ""
+        if position.is_edited and not endpoint.rewinds:
+            # After a loss, that is how an operator says where to go on.
+            position.progress.lineage = None
+
+    async def run(self) -> None:
+        """Until it is cancelled. Then it waits for requests in flight, and leaves the lease to another relay."""
+        position = self.position
+        try:
+            while True:
+                await self._step()
+                await position.save()
+                await asyncio.sleep(0 if position.is_due else SAVE_S)
+        finally:
+            async with contextlib.aclosing(self.delivery.sender):
+                await self._halt()
+            await position.save()
+            if position.is_mine and position.reply.is_kept:
+                with contextlib.suppress(ClientError):
+                    await position.report(self._source.client, is_leaving=True)
+            await position.save()
+
+    async def _step(self) -> None:
+        if self._sending is not None and self._sending.done():
+            self._sending.result()
+        if self.next_sender is not None:
+            await self._halt()
+            await self.delivery.sender.aclose()
+            self.delivery.sender, self.next_sender = self.next_sender, None
+            self._end_stop()
+        if self.position.is_due:
+            await self._report()
+        if self._sending is None and self.position.is_held:
+            self.lost, self._sending = None, asyncio.create_task(self._send())
+
+    async def _report(self) -> None:
+        position, lineage = self.position, self.position.reply.lineage
+        try:
+            await position.report(self._source.client)
+        except (NotCommitted, OutcomeUnknown) as error:
+            log_line(_log, logging.WARNING, "position not stored; still trying", endpoint=self.name, why=error.args[0])
+            return
+        record = position.reply.record
+        orders = record.orders if record else self._orders
+        if not position.is_mine or orders != self._orders or position.reply.lineage != lineage:
+            await self._halt()
+            self._orders, self.delivery.not_before = orders, -math.inf
+        if position.is_mine and position.progress.cursor:
+            alone = "following; the cluster cannot keep this position, so run only one relay"
+            self._become("following" if position.reply.is_kept else alone, after=position.progress.cursor)
+        elif record is None:
+            await self._begin()
+            position.hurry()
+        else:
+            position.follow(record)
+            if record.is_held and not position.is_mine:
+                self._become("standing by", sender=record.holder)
+            else:
+                position.hurry()
+
+    def _end_stop(self) -> None:
+        """A 410 is tried once more; a Retry-After still holds."""
+        if self.delivery.not_before == math.inf:
+            self.delivery.not_before = -math.inf
+
+    def _become(self, role: str, **fields: object) -> None:
+        if role != self._role:
+            self._role = role
+            log_line(_log, logging.INFO, role, endpoint=self.name, **fields)
+
+    async def _begin(self) -> None:
+        """Chooses the first position."""
+        position, after, namesake = self.position, self._endpoint.after, self.position.reply.namesake
+        page = await self._source.page(after)
+        position.progress.cursor = page.cursor if after == "end" else after
+        position.progress.lineage = _lineage_of(page)
+        # With a new token or address on a new host, "end" would skip what happened meanwhile.
+        if after == "end" and namesake is not None and not page.is_copy:
+            position.progress.cursor, position.progress.lineage = namesake.progress.cursor, namesake.progress.lineage
+            position.replaces = "" if namesake.is_held else namesake.target
+
+    async def _halt(self) -> None:
+        if self._sending is not None:
+            await self.delivery.drain()
+            self._sending.cancel()
+            await asyncio.gather(self._sending, return_exceptions=True)
+            self._sending = self.lost = None
+
+    async def _send(self) -> None:
+        try:
+            while True:
+                self.delivery.reset()
+                await self._replay()
+                await self._rewind()
+                await self.delivery.run(self._pages())
+        except Rejected as error:
+            if not isinstance(error, CursorLost) and error.field != "after":
+                raise
+            if not self.position.progress.is_stopped:
+                self.delivery.fail(Event(""), error.args[0])
+            advice = f"The position of {self.name} is in {self.position.path}: a cursor, start or end"
+            self.lost = type(error)(*error.args, advice, code=error.code)
+
+    async def _replay(self) -> None:
+        """Only ever moves back, unless the position is of no use in this ledger."""
+        progress, orders = self.position.progress, self._orders
+        if orders.replay_time <= progress.replayed:
+            return
+        page = await self._source.page(f"@{orders.replay_from}")
+        while not page.items and not page.is_end:
+            page = await self._source.page(page.cursor)
+        cursor = cursor_before(page.items[0].cursor, page.items[0].kind) if page.items else page.cursor.split("@")[0]
+        try:
+            await self._source.page(progress.cursor)
+            cursor = min(progress.cursor, cursor, key=order_of)
+        except CursorLost as lost:
+            cursor = min(lost.rewind_to or cursor, cursor, key=order_of)
+        progress.cursor, progress.replayed = cursor, orders.replay_time
+        log_line(_log, logging.INFO, "replaying", endpoint=self.name, after=cursor)
+
+    async def _rewind(self) -> None:
+        """Announces the losses that the endpoint has not been told of. Raises CursorLost if it cannot."""
+        progress = self.position.progress
+        cursor, told = progress.cursor, progress.lineage
+        try:
+            page = await self._source.page(cursor)
+        except CursorLost as lost:
+            if not lost.rewind_to:
+                raise
+            cursor, told = lost.rewind_to, told or lineage_of(cursor)
+            page = await self._source.page(cursor)
+        cursor, lineage = page.cursor if cursor == "end" else cursor, _lineage_of(page)
+        if told not in (None, lineage) and page.losses:
+            names = [loss.lineage for loss in page.losses]
+            loss = page.losses[names.index(told) + 1 if told in names else 0]
+            await self._announce(Event.rewound(loss, lineage), loss.sequence)
+            cursor = min(cursor, loss.rewind_to, key=order_of)
+        progress.cursor, progress.lineage = cursor, lineage
+
+    async def _announce(self, event: Event, sequence: int) -> None:
+        if event.cursor in self._orders.skips:
+            return
+        self.position.progress.waiting_since = event.time
+        if not self._endpoint.rewinds:
+            why = (
+                f"the ledger was restored: the receiver must undo its events after sequence {sequence}. If it handles "
+                f"ledger.rewound, set rewinds = true. Otherwise undo them by hand, then run `raftpay relay skip "
+                f"{self.name} {event.cursor}`"
+            )
+            self.delivery.fail(event, why)
+            raise CursorLost(why)
+        await self.delivery.deliver([event])
+        log_line(_log, logging.WARNING, "rewound after a loss", endpoint=self.name, sequence=sequence)
+
+    async def _pages(self) -> AsyncIterator[list[Event]]:
+        """Ends where the ledger no longer goes on as it was read; `_rewind` then finds out why."""
+        source, cursor, skips = self._source, self.position.progress.cursor, set(self._orders.skips)
+        with contextlib.suppress(CursorLost):
+            while True:
+                page = await source.page(cursor, limit=PAGE_EVENTS, wait_s=_WAIT_S)
+                if _lineage_of(page) != self.position.progress.lineage:
+                    return
+                changes = page.items if self._endpoint.internal else without_internal(page.items)
+                changes = [change for change in changes if self._takes(change.kind) and change.cursor not in skips]
+                bodies = await patiently(partial(source.encoder.encode, source.client, changes))
+                cursor = page.cursor
+                yield [*map(Event.of, changes, bodies), Event(cursor, is_done=True)]

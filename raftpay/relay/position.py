@@ -1,0 +1,138 @@
+"""An endpoint's position and lease: in the cluster (service/relays.py), with a copy in the relay's folder.
+
+1. The file NAME has the cursor. NAME.state has what the relay last wrote, so an edit by hand is noticed, and obeyed.
+2. Otherwise the later report counts. That may be the folder's, because a restore takes the cluster's back.
+3. While the cluster cannot keep a position, the folder alone does, and there is no lease.
+"""
+
+import asyncio
+import logging
+import math
+import re
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from raftpay.client import AsyncClient
+from raftpay.client.cursor_file import save_cursor, saved_cursor
+from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.ledger.cursors import lineage_of, try_position
+from raftpay.ledger.types import SETTINGS_VERSION
+from raftpay.log import log_line
+from raftpay.operations import OfRelay, Operations
+from raftpay.operations.relays import LEASE_S, WORD_LENGTH_MAX, RelayProgress, RelayRecord, RelayReply, RelayReport
+
+_log: Final = logging.getLogger("raftpay.relay")
+REPORT_S: Final = 1.0
+IDLE_REPORT_S: Final = 4.0
+_DEADLINE_S: Final = 4.0
+# One thread, so that writes keep their order.
+_disk: Final = ThreadPoolExecutor(1)
+
+
+class _State(Struct, frozen=True):
+    """time: of the last record that went into it. previous: what the cursor file says until it is written too."""
+
+    target: str
+    time: int
+    cursor: str
+    lineage: str | None
+    replayed: int
+    previous: str = ""
+
+
+class Position:
+    """path: of the cursor file, which has the endpoint's name. Raises ConfigError.
+
+    progress: its cursor is "" until a beginning is chosen. replaces: the endpoint's target before its file was changed.
+    """
+
+    def __init__(self, path: Path, *, target: str, holder: str) -> None:
+        self.path, self._target, self._holder = path, target, holder
+        self._state_path = path.with_name(f"{path.name}.state")
+        self._written = cursor = saved_cursor(path)
+        if not re.fullmatch(f"[!-~]{{0,{WORD_LENGTH_MAX}}}", cursor):
+            raise Rejected(f"{path}: found {cursor[:80]!r}, expected a cursor, start or end", field="after")
+        self._saved = state = self._read_state() if cursor else None
+        self.is_edited = state is not None and cursor not in (state.cursor, state.previous)
+        self.progress = RelayProgress(cursor, lineage_of(cursor) if try_position(cursor) else None)
+        self._time, self.replaces = 0, ""
+        if state is not None:
+            self.progress = RelayProgress(cursor if self.is_edited else state.cursor, state.lineage, state.replayed)
+            self._time, self.replaces = state.time, state.target
+        self.reply = RelayReply()
+        self._reported, self._reported_at, self._held_until = RelayProgress(), -math.inf, -math.inf
+
+    def _read_state(self) -> _State | None:
+        try:
+            return msgspec.json.decode(self._state_path.read_bytes(), type=_State)
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError) as error:
+            raise ConfigError(f"{self._state_path} cannot be read ({error}). Delete it") from error
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this relay may begin a request. That ends well before another one may take over."""
+        return time.monotonic() < self._held_until
+
+    @property
+    def is_mine(self) -> bool:
+        """By the last reply, however old."""
+        return not self.reply.is_kept or (self.reply.record is not None and self.reply.record.holder == self._holder)
+
+    @property
+    def is_due(self) -> bool:
+        is_idle = self.is_held and self.progress == self._reported
+        return time.monotonic() - self._reported_at >= (IDLE_REPORT_S if is_idle else REPORT_S)
+
+    def hurry(self) -> None:
+        self._reported_at = -math.inf
+
+    async def report(self, client: AsyncClient, *, is_leaving: bool = False) -> None:
+        """Stores the progress, unless another relay has the lease or has got further. Raises ClientError."""
+        self._reported, self._reported_at = replace(self.progress), (began := time.monotonic())
+        progress = self._reported if self._reported.cursor else None
+        known = self.reply.record.time if self.reply.record else 0
+        report = RelayReport(self.path.name, self._target, self._holder, progress, known, is_leaving, self.replaces)
+        try:
+            self.reply = await client._ask(Operations.report_relay, OfRelay(report), deadline_s=_DEADLINE_S)
+        except Rejected as error:
+            if error.code != "unsupported":
+                raise
+            if (await client.status(deadline_s=_DEADLINE_S)).command_version >= SETTINGS_VERSION:
+                raise NotCommitted("a node of an older release has answered") from error
+            self.reply = replace(self.reply, is_kept=False)
+        self._held_until = -math.inf
+        if progress and self.is_mine:
+            self._held_until = began + LEASE_S / 2 if self.reply.is_kept else math.inf
+            self._time, self.is_edited = self.reply.record.time if self.reply.record else self._time, False
+
+    def follow(self, record: RelayRecord) -> None:
+        """Takes what another relay has reported, if that counts. Only while this one sends nothing."""
+        if self.is_edited and not record.is_held:
+            self.progress.replayed = record.progress.replayed
+            return
+        if self.is_edited:
+            log_line(_log, logging.WARNING, "edit ignored, because another relay sends", file=self.path)
+        if record.time > self._time or self.is_edited:
+            self.progress, self._time, self.is_edited = replace(record.progress), record.time, False
+
+    async def save(self) -> None:
+        """To the folder. Raises ConfigError."""
+        progress = self.progress
+        state = _State(self._target, self._time, progress.cursor, progress.lineage, progress.replayed, self._written)
+        # An edit stays one until the cluster has it.
+        if state.cursor and state != self._saved and not self.is_edited:
+            self._saved, self._written = state, state.cursor
+            await asyncio.shield(asyncio.wrap_future(_disk.submit(self._write, state)))
+
+    def _write(self, state: _State) -> None:
+        save_cursor(self._state_path, msgspec.json.encode(state).decode())
+        if state.cursor != state.previous:
+            save_cursor(self.path, state.cursor)
