@@ -6,10 +6,13 @@ remembered, and root.py checks it once the command has ended. Light on purpose: 
 
 import errno
 import io
+import mmap
 import os
 import select
+import stat
 import sys
 import unicodedata
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TextIO
 
 if TYPE_CHECKING:
@@ -73,6 +76,40 @@ def problem_with(stream: TextIO) -> OSError | None:
     stream.flush()
     raw = getattr(getattr(stream, "buffer", None), "raw", None)
     return raw.problem if isinstance(raw, _Stream) else None
+
+
+def _stdout_file() -> _Stream | None:
+    """None unless it is redirected to a file."""
+    raw = getattr(getattr(sys.stdout, "buffer", None), "raw", None)
+    return raw if isinstance(raw, _Stream) and stat.S_ISREG(os.fstat(_STDOUT).st_mode) else None
+
+
+def sync_stdout() -> None:
+    """Make what was printed to a file durable. `problem_with` tells of a failure."""
+    if (file := _stdout_file()) is not None and problem_with(sys.stdout) is None:
+        try:
+            os.fsync(_STDOUT)
+        except OSError as error:
+            file.problem = error
+
+
+def end_last_line(start: bytes) -> None:
+    """If stdout is a file that ends inside a line: remove that if it begins like this, or else end it."""
+    if _stdout_file() is None or not os.fstat(_STDOUT).st_size:
+        return
+    # The shell has opened it only for writing. Where it cannot be read, it stays as it is.
+    with (
+        suppress(OSError),
+        open(f"/dev/fd/{_STDOUT}", "rb") as file,
+        mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as text,
+    ):
+        whole = text.rfind(b"\n") + 1
+        # A power cut may leave zeros.
+        if not start.startswith(text[whole : whole + len(start)].rstrip(b"\0")):
+            sys.stdout.write("\n")
+        elif whole < len(text):
+            os.ftruncate(_STDOUT, whole)
+            os.lseek(_STDOUT, whole, os.SEEK_SET)
 
 
 def reason(problem: OSError) -> str:

@@ -1,7 +1,8 @@
 """`raftpay tail`: the ledger's events, one a line, as they happen."""
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -10,8 +11,9 @@ import msgspec
 
 from raftpay.client import Client
 from raftpay.client.cursor_file import save_cursor, saved_cursor
-from raftpay.errors import NotCommitted
-from raftpay.ledger import Change, ChangePage
+from raftpay.errors import CursorLost, NotCommitted
+from raftpay.ledger import Change, ChangePage, Loss
+from raftpay.ledger.cursors import lineage_of, try_position
 from raftpay_cli.amounts import show
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -20,9 +22,11 @@ from raftpay_cli.metadata import words_of
 from raftpay_cli.output import json_text, moment, say
 from raftpay_cli.periods import nanoseconds
 from raftpay_cli.settings import Settings
-from raftpay_cli.streams import printable, problem_with
+from raftpay_cli.streams import end_last_line, printable, problem_with, sync_stdout
 
 _WAIT_S: Final = 60.0
+_REWOUND: Final = "ledger.rewound"
+_LINE_START: Final = b'{"sequence"'
 
 
 @click.command(cls=Command)
@@ -39,8 +43,22 @@ _WAIT_S: Final = 60.0
     help="Keep the cursor in FILE. If FILE exists, resume there instead of at --after.",
 )
 @click.option("--no-follow", is_flag=True, help="Stop at the end instead of waiting for more.")
+@click.option("--no-internal", is_flag=True, help="Leave out raftpay's own events, such as the register of `pay`.")
+@click.option(
+    "--rewind",
+    is_flag=True,
+    help="If a restore has lost events, print `ledger.rewound` and go on from the last one that survived.",
+)
 @pass_settings
-def tail(settings: Settings, after: str | None, begin: str | None, cursor_file: Path | None, no_follow: bool) -> int:
+def tail(
+    settings: Settings,
+    after: str | None,
+    begin: str | None,
+    cursor_file: Path | None,
+    no_follow: bool,
+    no_internal: bool,
+    rewind: bool,
+) -> int:
     """Print the ledger's events in order, one a line, and wait for more.
 
     It continues over failovers and outages, and says on stderr where it stopped. With --json each line is a JSON
@@ -50,7 +68,8 @@ def tail(settings: Settings, after: str | None, begin: str | None, cursor_file: 
     raftpay tail
     raftpay tail --after start --json --cursor-file events.cursor >> events.jsonl
 
-    After a crash, the last lines before the saved cursor may be printed again: skip them by their sequence number.
+    After a crash or a full disk, the next run with --cursor-file removes a JSON line that was cut off. The last lines
+    may be printed again: skip them by their cursor.
     """
     if after is not None and begin is not None:
         raise click.UsageError("--after and --from cannot be combined")
@@ -58,11 +77,18 @@ def tail(settings: Settings, after: str | None, begin: str | None, cursor_file: 
     cursor = (cursor_file and saved_cursor(cursor_file)) or (
         ("start" if no_follow else "end") if after is None else after
     )
+    if cursor_file is not None:
+        end_last_line(_LINE_START)
     with open_client(settings, follows_switch=True) as client:
+        read = partial(_read, client, internal=not no_internal, rewind=rewind)
         try:
-            for page in _pages(client, cursor, follow=not no_follow):
+            for page in _pages(read, cursor, follow=not no_follow):
+                for loss in _passed(page, cursor) if rewind else ():
+                    sys.stdout.write(f"{_rewound(loss, is_json=settings.is_json)}\n")
                 lines = (json_text(_value(one)) if settings.is_json else printable(_line(one)) for one in page.items)
                 sys.stdout.write("".join(f"{line}\n" for line in lines))
+                if cursor_file is not None and page.cursor != cursor:
+                    sync_stdout()
                 if problem_with(sys.stdout) is not None:
                     break
                 if cursor_file is not None and page.cursor != cursor:
@@ -76,13 +102,38 @@ def tail(settings: Settings, after: str | None, begin: str | None, cursor_file: 
     return ExitCode.OK
 
 
-def _pages(client: Client, after: str, *, follow: bool) -> Iterator[ChangePage]:
+def _read(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: float = 0.0) -> ChangePage:
+    try:
+        return client.changes_page(after, wait_s=wait_s, internal=internal)
+    except CursorLost as error:
+        if error.rewind_to and rewind:
+            return client.changes_page(error.rewind_to, internal=internal)
+        if error.rewind_to:
+            error.args += ("With --rewind, this command prints a line that says so, and goes on",)
+        raise
+
+
+def _passed(page: ChangePage, cursor: str) -> list[Loss]:
+    """The losses between the cursor and the page. Also if it survived: lines may have been printed beyond it."""
+    numbers = {loss.lineage: number for number, loss in enumerate(page.losses, 1)}
+    first, last = numbers.get(lineage_of(cursor), 0), numbers.get(lineage_of(page.cursor), 0)
+    return page.losses[first:last] if try_position(cursor) else []
+
+
+def _rewound(loss: Loss, *, is_json: bool) -> str:
+    if is_json:
+        event = Change(loss.sequence, f"{loss.lineage}-rewound", _REWOUND, loss.time)
+        return json_text(_value(event) | {"rewind_to": loss.rewind_to})
+    return f"{moment(loss.time)}  {loss.sequence}  {_REWOUND:20}  the events above with a greater number were lost"
+
+
+def _pages(read: Callable[..., ChangePage], after: str, *, follow: bool) -> Iterator[ChangePage]:
     # The first request is not repeated, so that a wrong address is an error.
-    page, is_out = client.changes_page(after), False
+    page, is_out = read(after), False
     yield page
     while follow or not page.is_end:
         try:
-            page = client.changes_page(page.cursor, wait_s=_WAIT_S if follow and not is_out else 0.0)
+            page = read(page.cursor, wait_s=_WAIT_S if follow and not is_out else 0.0)
         except NotCommitted as error:
             if not follow:
                 raise
@@ -99,6 +150,7 @@ def _pages(client: Client, after: str, *, follow: bool) -> Iterator[ChangePage]:
 def _value(change: Change) -> dict[str, Any]:  # Any: what json carries
     records = {"transfer": change.transfer, "account": change.account, "transaction": change.transaction}
     value = {**msgspec.structs.asdict(change), "balances": msgspec.to_builtins(change.balances)}
+    value["is_internal"] = change.is_internal
     return value | {name: record_value(record) for name, record in records.items() if record is not None}
 
 
