@@ -48,6 +48,8 @@ _PROGRESS_EVERY_S: Final = 5.0
 @click.option(
     "--founding", metavar="HEX", help="With --from: a bootstrap id of `backup list`. [default: the active cluster's]"
 )
+@click.option("--no-internal", is_flag=True, help="Leave out raftpay's own rows. A target's first run decides this.")
+@click.option("--allow-copy", is_flag=True, help="Export a test copy too, whose payments are not real.")
 @pass_settings
 def export(
     settings: Settings,
@@ -58,6 +60,8 @@ def export(
     url: str | None,
     identity: Path | None,
     founding: str | None,
+    no_internal: bool,
+    allow_copy: bool,
 ) -> int:
     """Write the committed history as Parquet tables, partitioned by day, for Spark, Trino or DuckDB.
 
@@ -65,8 +69,8 @@ def export(
     to run twice at once. The tables are transfers, accounts, transactions and account_changes; they are not encrypted.
     See docs/guides/export.md.
 
-    Exits with 1 if the target has another ledger, or this one from before a restore; with 8 if recent transfers may be
-    missing.
+    Exits with 1 if the target has another ledger, or rows that a restore has lost; with 8 if recent transfers may be
+    missing, as on a standby or a closed cluster.
 
     \b
     raftpay export --to history
@@ -90,7 +94,9 @@ def export(
             doubts.append("No leader answered: other nodes may have later transfers.")
     store = exporting.open_target(target)
     with opening as source:
-        done = exporting.export(source, store, until_ns, _progress())
+        if source.is_copy and not allow_copy:
+            raise ConfigError("this is a test copy, whose payments are not real. To export it, add --allow-copy")
+        done = exporting.export(source, store, until_ns, _progress(), internal=not no_internal)
         doubts.append(source.doubt)
     is_short, notes = done.until_ns < until_ns, list[str]()
     if done.until_ns > min(until_ns, source.until):
@@ -101,7 +107,7 @@ def export(
     code = ExitCode.OK
     if is_short and any(doubts):
         code = ExitCode.INCOMPLETE
-        notes.append(" ".join((*filter(None, doubts), "A later run adds what is missing.")))
+        notes.append(" ".join((*filter(None, doubts), "A later run on the live ledger adds what is missing.")))
     if done.files:
         settings.settle(f"The history is exported up to {moment(done.until_ns)}.", code)
     _show(done, is_json=settings.is_json)

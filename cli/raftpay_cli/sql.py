@@ -11,6 +11,7 @@ import click
 from rich.table import Table
 
 from raftpay.archive.sql import Answer, ask
+from raftpay.client.live import doubt_of
 from raftpay.errors import QueryError
 from raftpay.operations import NodeStatus
 from raftpay.ops.archives import KnownHistory, data_directory, known_history, sealed_history
@@ -52,6 +53,7 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
 
     Amounts are integers in minor units. `amount` includes holds; to add up money, use `moved` in transfers, or `change`
     in postings, which is positive if the account was credited and negative if it was debited.
+    WHERE NOT is_internal leaves out raftpay's own rows, such as the register of `raftpay pay`.
 
     Times are UTC unless you give a zone: time >= '2026-01-31T09:00+01:00', time > now() - INTERVAL 1 HOUR.
 
@@ -138,6 +140,8 @@ def _doubt(history: KnownHistory, leader: NodeStatus | None) -> str:
     """What may be wrong with the answer, "" for nothing. Someone who misses a payment here may make it again."""
     if leader is None:
         return "No leader was asked: the last transfers may not be committed, and later ones may be missing."
+    if why := doubt_of(leader):
+        return why
     if history.last_index < leader.commit_index:
         return (
             f"The log here ends at entry {history.last_index:,}, the cluster's at {leader.commit_index:,}: "

@@ -9,7 +9,7 @@ go at the end. ops/export.py decides which rows are written, and where.
 
 import hashlib
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import date, timedelta
 from importlib import import_module
@@ -22,8 +22,9 @@ import numpy as np
 from raftpay.archive.columns import ACCOUNTS, BALANCES, Columns, Numbers, SegmentColumns
 from raftpay.archive.parquet import memory_file, quoted
 from raftpay.archive.sql import keep_answers_right, load_recent
-from raftpay.archive.sql_views import views
+from raftpay.archive.sql_views import MARKED, views
 from raftpay.errors import StorageError
+from raftpay.ledger.internal import OWN
 from raftpay.ledger.notes import Details
 from raftpay.ledger.transfers import NOTE
 
@@ -43,24 +44,42 @@ _ROWS: Final = "row >= {rows.start} AND row < {rows.stop}"
 _QUERIES: Final = {
     "accounts": (
         "SELECT row AS number, id, currency, code::INTEGER AS code, reference, flags::INTEGER AS flags, "
-        f"overdraft_limit, {_TIME}, coalesce(caller, '') AS caller, {_METADATA} "
+        f"overdraft_limit, {_TIME}, coalesce(caller, '') AS caller, {_METADATA}, is_internal "
         "FROM (SELECT * REPLACE (coalesce(nullif(metadata, ''), '{{}}')::JSON AS metadata), created_at AS timestamp "
-        "FROM all_accounts) WHERE row >= {accounts.start} AND row < {accounts.stop}"
+        f"FROM {MARKED}) WHERE row >= {{accounts.start}} AND row < {{accounts.stop}}"
     ),
     "transfers": (
         f"SELECT row, id, kind, debit_account, credit_account, amount, moved, {_HELD} AS held, currency, "
         f"code::INTEGER AS code, reference, flags::INTEGER AS flags, target_row, target_amount, timeout_s, {_TIME}, "
-        f"caller, {_METADATA}, transaction_id, {', '.join(BALANCES)} FROM transfers WHERE {_ROWS}"
+        f"caller, {_METADATA}, transaction_id, {', '.join(BALANCES)}, is_internal FROM transfers WHERE {_ROWS}"
     ),
     "transactions": (
-        f"SELECT first_row, id, legs, reverses, {_TIME}, caller, {_METADATA} "
+        f"SELECT first_row, id, legs, reverses, {_TIME}, caller, {_METADATA}, is_internal "
         f"FROM (SELECT *, first_row + legs AS row FROM transactions) WHERE {_ROWS}"
     ),
     "account_changes": (
-        f"SELECT row, account, kind, overdraft_limit, {_TIME}, caller, {_METADATA} FROM account_changes WHERE {_ROWS}"
+        f"SELECT row, account, kind, overdraft_limit, {_TIME}, caller, {_METADATA}, is_internal "
+        f"FROM account_changes WHERE {_ROWS}"
     ),
 }
 EXPORTED_TABLES: Final = tuple(_QUERIES)
+# An act is dated like the row before it, or 1970, and has its real time in its id. The first one opens their accounts.
+_REAL_TIMES: Final = (
+    "UPDATE recent_transfers SET timestamp = split_part(id, ' ', 2)::BIGINT WHERE starts_with(id, 'act ')",
+    "UPDATE recent_accounts SET created_at = (SELECT min(timestamp) FROM recent_transfers "
+    f"WHERE starts_with(id, 'act ')) WHERE starts_with(id, {quoted(OWN)})",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """What all files of one export have in common.
+
+    version: 1 lacks the column `is_internal`, and dates acts as the ledger does. internal: it has raftpay's own rows.
+    """
+
+    version: int
+    internal: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,27 +126,56 @@ def fingerprint(segment: SegmentColumns, *, rows_end: int, accounts_end: int) ->
 
 
 def day_files(
-    segment: SegmentColumns, ids: Sequence[str], currencies: Sequence[str], *, rows: range, accounts: range
+    segment: SegmentColumns,
+    ids: Sequence[str],
+    currencies: Sequence[str],
+    *,
+    rows: range,
+    accounts: range,
+    layout: Layout,
 ) -> Iterator[DayFile]:
     """The files for these rows and accounts of the segment. ids, currencies: of all accounts. Raises StorageError."""
-    if not rows and not accounts:
-        return
+    if rows or accounts:
+        with _loaded([segment]) as connection:
+            _load_older_accounts(connection, segment, ids, currencies)
+            for update in _REAL_TIMES if layout.version > 1 else ():
+                connection.execute(update)
+            for table in EXPORTED_TABLES:
+                _select(connection, table, layout, rows=rows, accounts=accounts)
+                yield from _by_day(connection, table)
+
+
+def empty_files(tables: Sequence[str], layout: Layout) -> Iterator[bytes]:
+    """For each of these tables a file with its columns and no rows. Raises StorageError."""
+    with _loaded([]) as connection:
+        for table in tables:
+            _select(connection, table, layout, rows=range(0), accounts=range(0))
+            yield _parquet(connection, "FROM exported")
+
+
+def _select(connection: "DuckDBPyConnection", table: str, layout: Layout, *, rows: range, accounts: range) -> None:
+    columns = "*" if layout.version > 1 else "* EXCLUDE (is_internal)"
+    query, kept = _QUERIES[table].format(rows=rows, accounts=accounts), "true" if layout.internal else "NOT is_internal"
+    connection.execute(f"CREATE OR REPLACE TABLE exported AS SELECT {columns} FROM ({query}) WHERE {kept}")
+
+
+@contextmanager
+def _loaded(segments: Sequence[SegmentColumns]) -> Iterator["DuckDBPyConnection"]:
     duckdb = import_module("duckdb")
     offline = {"autoinstall_known_extensions": False, "autoload_known_extensions": False}
     # One thread: a node may be running on this machine.
     config = {"threads": 1, "memory_limit": _MEMORY_MAX, "temp_directory": "", **offline}
     try:
         with closing(duckdb.connect(":memory:", config=config)) as connection:
-            keep_answers_right(connection)
-            load_recent(connection, [segment])
-            _load_older_accounts(connection, segment, ids, currencies)
+            # With statistics, DuckDB 2 marks a column as REQUIRED in those files in which it has no NULL.
+            keep_answers_right(connection, "statistics_propagation")
+            load_recent(connection, segments)
             for view in views(Path(), ()):
                 connection.execute(view)
-            for table, query in _QUERIES.items():
-                connection.execute(f"CREATE OR REPLACE TABLE exported AS {query.format(rows=rows, accounts=accounts)}")
-                yield from _by_day(connection, table)
+            yield connection
     except duckdb.Error as error:
-        raise StorageError(f"segment {segment.number} cannot be written as Parquet: {error}") from error
+        what = f"segment {segments[0].number}" if segments else "an empty table"
+        raise StorageError(f"{what} cannot be written as Parquet: {error}") from error
 
 
 def _load_older_accounts(
@@ -147,10 +195,15 @@ def _by_day(connection: "DuckDBPyConnection", table: str) -> Iterator[DayFile]:
     days = connection.execute(f"SELECT timestamp // {_DAY_NS}, count(*) FROM exported GROUP BY 1 ORDER BY 1").fetchall()
     for day, count in days:
         query = f"SELECT * FROM exported WHERE timestamp // {_DAY_NS} = {day} ORDER BY 1"
-        # In memory, so that a killed export leaves no copy of the ledger in the temporary folder.
-        with memory_file(b"") as path:
-            connection.execute(
-                f"COPY ({query}) TO {quoted(path)} (FORMAT parquet, COMPRESSION zstd, USE_TMP_FILE false)"
-            )
-            data = Path(path).read_bytes()
-        yield DayFile(table, date(1970, 1, 1) + timedelta(days=day), count, data)
+        yield DayFile(table, day_of(day * _DAY_NS), count, _parquet(connection, query))
+
+
+def day_of(time_ns: int) -> date:
+    return date(1970, 1, 1) + timedelta(days=time_ns // _DAY_NS)
+
+
+def _parquet(connection: "DuckDBPyConnection", query: str) -> bytes:
+    # In memory, so that a killed export leaves no copy of the ledger in the temporary folder.
+    with memory_file(b"") as path:
+        connection.execute(f"COPY ({query}) TO {quoted(path)} (FORMAT parquet, COMPRESSION zstd, USE_TMP_FILE false)")
+        return Path(path).read_bytes()

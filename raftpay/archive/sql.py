@@ -116,15 +116,15 @@ def _as_utc(cell: Value) -> Value:
     return cell.replace(tzinfo=UTC) if isinstance(cell, datetime) else cell
 
 
-def keep_answers_right(connection: "DuckDBPyConnection") -> None:
+def keep_answers_right(connection: "DuckDBPyConnection", *also_off: str) -> None:
     """Make answers independent of this machine's time zone, and turn off the optimizer that merges equal parts of a
     query: with it, DuckDB 2.0.1 sums the postings of all accounts under one of them.
     """
     connection.execute("SET TimeZone = 'UTC'")
     connection.execute("SET Calendar = 'gregorian'")
-    wrong = "common_subplan"
-    if connection.execute("SELECT 1 FROM duckdb_optimizers() WHERE name = ?", [wrong]).fetchall():
-        connection.execute(f"SET disabled_optimizers = {quoted(wrong)}")
+    known = connection.execute("SELECT name FROM duckdb_optimizers()").fetchall()
+    wrong = ",".join(name for name in ("common_subplan", *also_off) if (name,) in known)
+    connection.execute(f"SET disabled_optimizers = {quoted(wrong)}")
 
 
 def load_recent(connection: "DuckDBPyConnection", recent: Sequence[SegmentColumns]) -> None:

@@ -13,6 +13,7 @@ from typing import Final
 from raftpay.archive.chain import Manifest, file_name
 from raftpay.archive.columns import ACCOUNTS, BALANCES, FAILED, TABLES, TRANSFERS
 from raftpay.archive.parquet import quoted
+from raftpay.ledger.internal import MARK, PREFIXES
 from raftpay.ledger.notes import NoteKind
 from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.row import LATER_COLUMNS
@@ -29,6 +30,12 @@ _KIND: Final = (
 _MOVED: Final = f"CASE WHEN t.flags & {PENDING | VOID | EXPIRY} != 0 THEN 0 ELSE t.amount END"
 _LATER: Final = [column for column in LATER_COLUMNS if column.is_sealed]
 _OWN_BALANCES: Final = tuple(name.removeprefix("debit_") for name in BALANCES[:4])
+_IS_INTERNAL: Final = " OR ".join(
+    f"(currency = {quoted(currency)} AND starts_with(id, {quoted(prefix)}))"
+    for currency, prefixes in PREFIXES.items()
+    for prefix in prefixes
+)
+MARKED: Final = f"(SELECT *, {_IS_INTERNAL} AS is_internal FROM all_accounts)"
 
 
 def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
@@ -50,8 +57,9 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
         f"t.amount, {_MOVED} AS moved, d.currency, t.code, t.reference, t.flags, "
         f"CASE WHEN t.flags & {TARGETED} != 0 THEN t.link END AS target_row, t.target_amount, t.timeout_s, "
         f"t.timestamp, make_timestamp_ns(t.timestamp) AS time, {', '.join(f't.{name}' for name in BALANCES)}"
-        f"{''.join(f', {_later(column.name, column.default)} AS {column.name}' for column in _LATER)} "
-        "FROM all_transfers t JOIN all_accounts d ON d.row = t.debit JOIN all_accounts c ON c.row = t.credit "
+        f"{''.join(f', {_later(column.name, column.default)} AS {column.name}' for column in _LATER)}, "
+        "d.is_internal AND c.is_internal AS is_internal "
+        f"FROM all_transfers t JOIN {MARKED} d ON d.row = t.debit JOIN {MARKED} c ON c.row = t.credit "
         f"WHERE t.flags != {NOTE}"
     )
     yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
@@ -65,7 +73,8 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
     )
     yield (
         "CREATE OR REPLACE VIEW failed AS SELECT row AS number, id, "
-        f"{_named('result', CreateTransferResult)} AS reason, coalesce(caller, '') AS caller FROM all_failed"
+        f"{_named('result', CreateTransferResult)} AS reason, coalesce(caller, '') AS caller, "
+        f"starts_with(id, {quoted(MARK)}) AS is_internal FROM all_failed"
     )
 
 
@@ -90,8 +99,10 @@ def _notes() -> Iterator[str]:
     yield (
         "CREATE OR REPLACE VIEW transactions AS SELECT t.id, t.link AS first_row, t.row - t.link AS legs, t.caller, "
         f"{_json('t.metadata')} AS metadata, json_extract_string({details}, 'reverses') AS reverses, "
-        "t.timestamp, make_timestamp_ns(t.timestamp) AS time "
-        f"FROM all_transfers t WHERE {notes} AND t.code = {NoteKind.TRANSACTION}"
+        "t.timestamp, make_timestamp_ns(t.timestamp) AS time, "
+        "coalesce(own.legs = t.row - t.link, false) AS is_internal FROM all_transfers t LEFT JOIN "
+        "(SELECT transaction_id, count(*) AS legs FROM transfers WHERE is_internal GROUP BY transaction_id) own "
+        f"ON own.transaction_id = t.id WHERE {notes} AND t.code = {NoteKind.TRANSACTION}"
     )
     time, limit = (f"coalesce(json_extract({details}, '{key}')::BIGINT, 0)" for key in ("time", "overdraft_limit"))
     yield (
@@ -99,8 +110,8 @@ def _notes() -> Iterator[str]:
         f"{_named('t.code', NoteKind)} AS kind, "
         f"CASE WHEN t.code = {NoteKind.OVERDRAFT_LIMIT} THEN {limit} END AS overdraft_limit, "
         f"CASE WHEN t.code = {NoteKind.METADATA} THEN {_json('t.metadata')} END AS metadata, "
-        f"t.caller, {time} AS timestamp, make_timestamp_ns({time}) AS time "
-        "FROM all_transfers t JOIN all_accounts a ON a.row = t.debit "
+        f"t.caller, {time} AS timestamp, make_timestamp_ns({time}) AS time, a.is_internal "
+        f"FROM all_transfers t JOIN {MARKED} a ON a.row = t.debit "
         f"WHERE {notes} AND t.code != {NoteKind.TRANSACTION}"
     )
 
@@ -121,7 +132,7 @@ def _accounts() -> str:
         "CREATE OR REPLACE VIEW accounts AS SELECT a.row AS number, a.id, a.currency, a.code, a.reference, a.flags, "
         "a.overdraft_limit, a.created_at, make_timestamp_ns(a.created_at) AS created, "
         f"coalesce(p.entries, 0) AS entries, {balances}, coalesce(a.caller, '') AS caller, "
-        f"{_json('coalesce(m.metadata, a.metadata)')} AS metadata FROM all_accounts a "
+        f"{_json('coalesce(m.metadata, a.metadata)')} AS metadata, a.is_internal FROM {MARKED} a "
         f"LEFT JOIN ({changed}) m ON m.number = a.row "
         f"LEFT JOIN (SELECT number, count(*) AS entries, {last} FROM ({sides}) GROUP BY number) p ON p.number = a.row"
     )
@@ -133,7 +144,7 @@ def _side(side: str, other: str) -> str:
     return (
         f"SELECT row, id AS transfer_id, kind, {side}_account AS account, '{side}' AS direction, "
         f"{other}_account AS other_account, amount, {change} AS change, currency, code, reference, timestamp, time, "
-        f"{balances}, caller, metadata, transaction_id FROM transfers"
+        f"{balances}, caller, metadata, transaction_id, is_internal FROM transfers"
     )
 
 

@@ -32,6 +32,18 @@ def standing_of(node: NodeStatus | Welcome) -> str:
     return "leaderless" if node.leader is None else "live" if epoch.is_open else "unopened"
 
 
+def doubt_of(leader: NodeStatus) -> str:
+    """Why the files of this leader's cluster may lack the latest payments; "" if nothing says so."""
+    standing = standing_of(leader)
+    # Without a refusal, a new leader is only about to look at the backup target.
+    is_behind = standing in ("standby", "closed") or (standing in DOUBTFUL and leader.refusal != "")
+    return not_live(standing) if is_behind else ""
+
+
+def not_live(standing: str) -> str:
+    return f"This is not the live ledger ({standing}): later transfers may be in another cluster, or in its backup."
+
+
 class Clusters:
     """What the greetings so far have shown. Clients with the same addresses may share one.
 

@@ -6,7 +6,9 @@
 3. The names and rows of a step's files follow from its record, and a file appears whole or not at all. So any run can
    finish any step, and no row is ever in two files.
 4. A finished step is recorded in `_done/`. Only then may the next one begin.
-5. A run adds to a step only if its source has the same rows as the source of that step.
+5. A run adds to a step only if its source has the same rows as the source of that step. So an export goes on
+   after a restore, unless it has rows that were lost.
+6. An export keeps the layout of its first step, so that each table has one schema.
 """
 
 import re
@@ -20,7 +22,15 @@ import msgspec
 from msgspec import Struct
 
 from raftpay.archive.columns import ACCOUNTS, SegmentColumns
-from raftpay.archive.export_tables import EXPORTED_TABLES, day_files, ends_before, fingerprint
+from raftpay.archive.export_tables import (
+    EXPORTED_TABLES,
+    Layout,
+    day_files,
+    day_of,
+    empty_files,
+    ends_before,
+    fingerprint,
+)
 from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rejected
 from raftpay.ledger.types import TIME_MAX
 from raftpay.ops.export_sources import Source
@@ -28,13 +38,15 @@ from raftpay.recovery.blocks import listed
 from raftpay.recovery.store import FolderStore, Store, check_put_new, left_over, open_store
 from raftpay.times import utc_text
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
 # Query engines skip names that begin with an underscore.
 _STEPS: Final = "_steps"
 _DONE: Final = "_done"
 # Names count down from it, so that a listing begins with the newest record.
 _NUMBER_MAX: Final = 10**12 - 1
 _RECORD: Final = re.compile(r"[0-9]{12}\.json")
+# Gives a table its columns before it has rows.
+_EMPTY: Final = "000000000000-empty.parquet"
 _ELSEWHERE: Final = "Export to a new folder or prefix"
 
 
@@ -43,6 +55,7 @@ class Step(Struct, frozen=True, kw_only=True):
 
     fingerprint: of the segment up to there. until_ns: once the step is done, the export has everything that was entered
     before this time. until: the same for people, rounded down to microseconds. source_ns: how far its source reached.
+    version, internal: as in `Layout`.
     """
 
     version: int = FORMAT_VERSION
@@ -57,6 +70,7 @@ class Step(Struct, frozen=True, kw_only=True):
     until_ns: int
     until: str
     source_ns: int
+    internal: bool = True
 
 
 @dataclass(slots=True)
@@ -85,13 +99,19 @@ def open_target(target: str) -> Store:
 
 
 def export(
-    source: Source, store: Store, until_ns: int = TIME_MAX + 1, on_step: Callable[[Exported], None] = lambda _: None
+    source: Source,
+    store: Store,
+    until_ns: int = TIME_MAX + 1,
+    on_step: Callable[[Exported], None] = lambda _: None,
+    *,
+    internal: bool = True,
 ) -> Exported:
     """Add what the store lacks of the history before that time. on_step: told the result so far.
 
+    internal: False leaves out raftpay's own rows. The first run decides that for all.
     Raises Rejected if the store has anything but this ledger's export; ConfigError, StorageError.
     """
-    run = _Run(source, store)
+    run = _Run(source, store, Layout(FORMAT_VERSION, internal))
     step = _newest_step(store)
     if step is None or run.has_rows_of(step):
         check_put_new(store)
@@ -102,6 +122,7 @@ def export(
         while (step := run.try_begin(step, until_ns)) is not None:
             run.finish(step)
             on_step(run.exported)
+        run.add_empty_tables()
     done = _newest(store, _DONE)
     run.exported.until_ns = 0 if done is None else done.until_ns
     return run.exported
@@ -110,7 +131,8 @@ def export(
 class _Run:
     """Holds one segment at a time."""
 
-    def __init__(self, source: Source, store: Store) -> None:
+    def __init__(self, source: Source, store: Store, layout: Layout) -> None:
+        self._layout = layout
         self._source, self._store, self.exported = source, store, Exported()
         self._held: SegmentColumns | None = None
 
@@ -128,18 +150,20 @@ class _Run:
                 f"the target has the export of another ledger: {step.cluster_id} with the bootstrap id "
                 f"{step.first_founding:x}, not {source.cluster_id} with {source.first_founding:x}. {_ELSEWHERE}"
             )
-        if step.lineage != source.lineage:
-            raise Rejected(
-                "a restore or a recovery lies between the export in the target and this ledger, so one may have "
-                f"payments that the other has lost. {_ELSEWHERE}, and keep the old export for comparison"
-            )
+        if step.lineage not in source.lineages:
+            raise _lost()
+        if step.internal and not self._layout.internal:
+            raise Rejected(f"the export in the target has raftpay's own rows, and none is ever removed. {_ELSEWHERE}")
+        self._layout = Layout(step.version, step.internal)
         if step.segment <= source.last_segment:
             segment = self._segment(step.segment)
             rows_end, accounts_end = _ends(segment)
             if step.rows[1] <= rows_end and step.accounts[1] <= accounts_end:
-                if step.fingerprint != fingerprint(segment, rows_end=step.rows[1], accounts_end=step.accounts[1]):
-                    raise _forked(step)
-                return True
+                if step.fingerprint == fingerprint(segment, rows_end=step.rows[1], accounts_end=step.accounts[1]):
+                    return True
+                raise _forked(step) if step.lineage == source.lineage else _lost()
+        if step.lineage != source.lineage:
+            raise _lost()
         if source.until >= step.source_ns:
             raise _forked(step)
         return False
@@ -164,6 +188,8 @@ class _Run:
         if (rows_end, accounts_end, until_ns) == (row, account, reached_ns):
             return None
         return Step(
+            version=self._layout.version,
+            internal=self._layout.internal,
             number=0 if last is None else last.number + 1,
             cluster_id=source.cluster_id,
             first_founding=source.first_founding,
@@ -182,12 +208,20 @@ class _Run:
         source, store, exported = self._source, self._store, self.exported
         if not store.has(_name(_DONE, step.number)):
             segment, rows, accounts = self._segment(step.segment), range(*step.rows), range(*step.accounts)
-            for file in day_files(segment, source.account_ids, source.currencies, rows=rows, accounts=accounts):
+            names = source.account_ids, source.currencies
+            for file in day_files(segment, *names, rows=rows, accounts=accounts, layout=self._layout):
                 if store.put_new(f"{file.table}/day={file.day}/{step.number:012d}.parquet", file.data):
                     exported.files += 1
                     exported.rows[file.table] += file.rows
             store.put_new(_name(_DONE, step.number), msgspec.json.encode(step))
         exported.until_ns = step.until_ns
+
+    def add_empty_tables(self) -> None:
+        """Engines refuse a table without a file."""
+        if tables := [table for table in EXPORTED_TABLES if not self._store.list(table, limit=1)]:
+            day = day_of((self.exported.until_ns or time.time_ns()) - 1)
+            for table, data in zip(tables, empty_files(tables, self._layout), strict=True):
+                self.exported.files += self._store.put_new(f"{table}/day={day}/{_EMPTY}", data)
 
 
 def _firsts(segment: SegmentColumns) -> tuple[int, int]:
@@ -196,6 +230,13 @@ def _firsts(segment: SegmentColumns) -> tuple[int, int]:
 
 def _ends(segment: SegmentColumns) -> tuple[int, int]:
     return segment.transfers.last, segment.tables[ACCOUNTS.name].last
+
+
+def _lost() -> Rejected:
+    return Rejected(
+        "a restore or a recovery lies between the export in the target and this ledger, so one may have payments that "
+        f"the other has lost. {_ELSEWHERE}, and keep the old export for comparison"
+    )
 
 
 def _forked(step: Step) -> Rejected:
@@ -216,7 +257,8 @@ def _name(folder: str, number: int) -> str:
 def _newest_step(store: Store) -> Step | None:
     """Raises Rejected if there are tables without a record of their rows."""
     # Before the records, because another run may be beginning.
-    found = [f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table, limit=1)]
+    found = [f"{table}/{name}" for table in EXPORTED_TABLES for name in store.list(table, limit=4)]
+    found = [name for name in found if not name.endswith(_EMPTY)]
     step = _newest(store, _STEPS)
     if step is None and found:
         raise Rejected(
@@ -234,7 +276,7 @@ def _newest(store: Store, folder: str) -> Step | None:
 def _read(store: Store, name: str) -> Step:
     try:
         record = msgspec.json.decode(store.get(name) or b"", type=dict[str, object])
-        if (version := record.get("version")) != FORMAT_VERSION:
+        if (version := record.get("version")) not in range(1, FORMAT_VERSION + 1):
             raise FormatVersionError(
                 f"{name} in the target: format version {version} found, {FORMAT_VERSION} expected. Use the release "
                 "that wrote it, or a newer one"

@@ -8,6 +8,7 @@ from typing import Final
 from raftpay.archive.columns import SegmentColumns, segment_of
 from raftpay.archive.shelf import Shelf
 from raftpay.archive.sql import DAMAGE_ADVICE
+from raftpay.client.live import doubt_of, not_live
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.ledger.window import WindowSizes
 from raftpay.operations import NodeStatus
@@ -30,6 +31,7 @@ class Source:
 
     first_founding: the bootstrap id of the cluster with which the ledger began; recoveries keep it. 0: unknown.
     lineage: see `Epoch`. until: every row entered before this time is here; 0 for an empty ledger.
+    lineages: those whose export it may continue. is_copy: it is a test copy.
     last_segment: the number of the one that is still open. account_ids, currencies: of all accounts, by number.
     doubt: why acknowledged transfers may be missing; "" if nothing says so.
     """
@@ -38,6 +40,10 @@ class Source:
         self.cluster_id, self.doubt, self._archive = cluster_id, doubt, replica.archive
         ledger, epoch = replica.ledger, replica.machine.epoch
         self.lineage, self.first_founding = epoch.lineage, founding
+        self.is_copy = epoch.is_copy
+        # A restore that is not open yet may still be given up.
+        is_successor = not epoch.is_copy and (epoch.is_open or epoch.heir != 0 or epoch.lineage != founding)
+        self.lineages = [one.lineage for one in epoch.line] if is_successor else [epoch.lineage]
         while epoch.origin is not None:
             self.first_founding, epoch = epoch.origin_id, epoch.origin
         self.until = ledger.time + 1 if ledger.time else 0
@@ -103,6 +109,12 @@ def _apply_committed(replica: Replica, leader: NodeStatus | None) -> int:
 
 
 def _doubt(replica: Replica, leader: NodeStatus | None, index: int) -> str:
+    epoch = replica.machine.epoch
+    # A closed ledger that has no lineage of its own follows another.
+    if epoch.heir or not (epoch.is_open or epoch.lineage == _founding_of(replica)):
+        return not_live("closed" if epoch.heir else "standby")
+    if leader is not None and (why := doubt_of(leader)):
+        return why
     if leader is not None and leader.founding_id != _founding_of(replica):
         return "This directory has another bootstrap id than the running cluster: recent transfers may be missing."
     if leader is not None and index < leader.commit_index:

@@ -5,21 +5,30 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
+from contextlib import closing
 from datetime import UTC, datetime
 
 import pytest
 from msgspec.structs import replace
 
 from raftpay import Account, AccountsQuery, Client, Transfer, TransferFlag
+from raftpay.archive.export_tables import EXPORTED_TABLES
 from raftpay.config import parse, render_local
 from raftpay.errors import CorruptionError, FormatVersionError, Rejected
+from raftpay.ledger import Act
 from raftpay.ledger.window import WindowSizes
+from raftpay.local.ports import free_pairs
 from raftpay.ops.export import export, open_target
 from raftpay.ops.export_sources import backup_source, node_source
+from raftpay.raft.entries import REGULAR
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.store import FolderStore
 from raftpay.recovery.taking import AppliedBooks, take
+from raftpay.replica.epochs import Turn, encode_turn
+from raftpay.replica.replica import Replica, ReplicaOptions
+from raftpay.service.requests import build_command, check_act
+from raftpay.storage.directory import DataDirectory
 from raftpay_cli.root import run
 from tests.cli.test_status import status
 from tests.export import killed
@@ -29,6 +38,7 @@ from tests.export.ledgers import (
     FOUNDING,
     LAST,
     ODD,
+    OPTIONS,
     SIZES,
     START,
     balances_after,
@@ -229,6 +239,76 @@ def test_another_ledger_a_clone_and_a_restore_with_loss_are_refused(path, whole,
     assert by_duckdb(tmp_path / "anew") == balances_after(LAST - 3)
 
 
+def opened(path):
+    """Commits what `raftpay open` does to the epoch."""
+    directory = DataDirectory.open(path, cluster_id=CLUSTER, node_name=path.name)
+    with closing(directory), closing(Replica.open(directory.disk, ReplicaOptions(OPTIONS, sizes=SIZES))) as replica:
+        epoch, index = replica.machine.epoch, replica.snapshots.newest.index + 1
+        command = build_command(ledger_after(LAST - 3).time + 7, [check_act(Act("ann", "open epoch 2"))])
+        replica.journal.append(index, 1, REGULAR + encode_turn(Turn(epoch, replace(epoch, is_open=True), command)))
+        replica.journal.committed_index = index
+        replica.journal.sync()
+    return path
+
+
+def restored(path, folder, **options):
+    backups = back_up(path, folder / "backup", LAST - 3)
+    config = parse(render_local(cluster_id=CLUSTER, ports=free_pairs(3)), folder / "new" / "cluster.toml")
+    restore(backups, backups.history(CLUSTER).recipe(LAST - 3), config, START, sizes=SIZES, **options)
+    return config.nodes["n1"].data
+
+
+def test_an_export_that_lost_no_row_goes_on_after_a_restore_and_dates_its_act(path, whole, tmp_path, out):
+    exported(path, out, START + DAY)
+    successor = restored(path, tmp_path)
+    with pytest.raises(Rejected, match="a restore"):
+        exported(successor, out)
+
+    exported(opened(successor), out)
+
+    assert by_duckdb(out) == balances_after(LAST - 3)
+    own = [row for name in ("accounts", "transfers") for row in table(out, name).to_pylist() if row["is_internal"]]
+    assert [(row["day"], row["timestamp"]) for row in own] == [("2026-01-04", ledger_after(LAST - 3).time + 7)] * 3
+    for source, target in ((successor, whole), (path, out)):
+        with pytest.raises(Rejected, match="a restore"):
+            exported(source, target)
+
+
+def test_a_target_leaves_out_internal_rows_if_its_first_run_says_so(path, whole, tmp_path, out):
+    with node_source(path, None, SIZES) as source:
+        export(source, open_target(str(out)), START + DAY, internal=False)
+        with pytest.raises(Rejected, match="own rows"):
+            export(source, open_target(str(whole)), internal=False)
+
+    exported(opened(restored(path, tmp_path)), out)
+
+    assert {*table(out)["is_internal"].to_pylist(), *table(out, "accounts")["is_internal"].to_pylist()} == {False}
+    assert by_duckdb(out) == balances_after(LAST - 3)
+
+
+def test_a_test_copy_never_continues_the_export_of_its_original(path, tmp_path, out):
+    exported(path, out, START + DAY)
+
+    with pytest.raises(Rejected, match="a restore"):
+        exported(opened(restored(path, tmp_path, is_copy=True)), out)
+
+
+@pytest.mark.parametrize("version", [1, 2])
+def test_each_table_exists_while_empty_and_keeps_one_schema(path, out, monkeypatch, version):
+    from pyarrow.parquet import read_schema  # noqa: PLC0415 - only long tests have it
+
+    with monkeypatch.context() as patch:
+        patch.setattr("raftpay.ops.export.FORMAT_VERSION", version)
+        exported(path, out, START)
+    assert [table(out, name).num_rows for name in EXPORTED_TABLES] == [0] * 4
+
+    exported(path, out)
+
+    for name in EXPORTED_TABLES:
+        (schema,) = {str(read_schema(file)) for file in out.glob(f"{name}/*/*")}
+        assert ("is_internal" in schema) == (version == 2)
+
+
 def test_an_empty_or_older_source_adds_nothing(whole, tmp_path, out):
     empty, before = node(tmp_path / "empty", last=1, founding=0), files(whole)
 
@@ -244,7 +324,7 @@ def test_a_target_whose_records_are_unusable_is_left_alone(path, whole, out):
     newest = min(out.glob("_steps/*"))
 
     for text, error in (
-        ('{"version": 2}', FormatVersionError),
+        ('{"version": 3}', FormatVersionError),
         ('{"version": 1}', CorruptionError),
         ("", CorruptionError),
     ):
