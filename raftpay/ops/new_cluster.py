@@ -30,11 +30,11 @@ IDENTITY_NAME: Final = "backup.identity"
 class Inherited:
     """What a standby takes from the cluster that it follows.
 
-    tls: the lines of its section [tls]. sections: the rest of its file, but for the nodes. addresses: those in use.
+    head: the lines of its file between the id and the nodes. sections: what follows these. addresses: those in use.
     keys: the backup's key files by their new names. certificates: files of the folder tls, by their names in it.
     """
 
-    tls: list[str]
+    head: list[str]
     sections: str
     addresses: set[str]
     keys: dict[str, Path]
@@ -59,8 +59,9 @@ def inherit(first: ClusterConfig, identity: Path | None) -> Inherited:
         if name not in ("cluster", "nodes", "tls")
     )
     tls = [] if first.tls is None else ["", "[tls]", f'client = "{first.tls.client}"']
+    head = tls if first.step_aside else ["step_aside = false", *tls]
     addresses = {address for node in first.nodes.values() for address in (node.peer, node.client)}
-    return Inherited(tls, sections, addresses, keys, _certificates(first))
+    return Inherited(head, sections, addresses, keys, _certificates(first))
 
 
 def _backup_keys(first: ClusterConfig, identity: Path | None) -> dict[str, Path]:
@@ -113,7 +114,7 @@ def make_cluster(
     the next ports. metrics_port: 0 for none. Raises ConfigError where they make no cluster, or the folder exists.
     """
     inherited = standby_of or Inherited(["", "[tls]"], "", set(), {}, {})
-    text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.tls) + inherited.sections
+    text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.head) + inherited.sections
     config = parse(text, folder / "cluster.toml")
     for node in config.nodes.values():
         if taken := inherited.addresses & {node.peer, node.client}:
@@ -164,13 +165,13 @@ def _copy(files: Mapping[str, Path], folder: Path) -> None:
         shutil.copy(source, folder / name)
 
 
-def _render(cluster_id: str, hosts: Mapping[str, str], ports: tuple[int, int, int], tls: list[str]) -> str:
+def _render(cluster_id: str, hosts: Mapping[str, str], ports: tuple[int, int, int], head: list[str]) -> str:
     peer_port, client_port, metrics_port = ports
     lines = [
         "# Made by `raftpay init`, the same on every host. cluster.example.toml explains all other keys.",
         "[cluster]",
         f"id = {json.dumps(cluster_id)}",
-        *tls,
+        *head,
     ]
     on_host: dict[str, int] = {}
     for name, given in hosts.items():
