@@ -2,6 +2,8 @@
 PYTHON ?= python3
 BIN := .venv/bin
 SOAK_SECONDS ?= 600
+DISASTERS ?= switch site mistake quorum copy relay return
+SEEDS ?= 1 2 3 4 5 6 7 8 9 10
 FAULT_MINUTES ?= 10
 INPUTS ?= 10000000
 SANITIZE_SECONDS ?= 60
@@ -14,7 +16,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill dashboard-picture test test-long test-all check bench bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
+.PHONY: demo drill drill-system dashboard-picture test test-long test-all check bench bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -39,6 +41,11 @@ demo: .venv
 # All disks of a cluster destroyed under load, and its books back from the backup.
 drill: .venv
 	$(BIN)/raftpay drill restore
+
+# Two sites with their application: each disaster alone, then seeded sequences of three. About 40 minutes.
+drill-system: .venv
+	for disaster in $(DISASTERS); do $(BIN)/raftpay drill system $$disaster || exit 1; done
+	for seed in $(SEEDS); do $(BIN)/raftpay drill system --seed $$seed || exit 1; done
 
 # The README's picture: a failover under load, as Firefox shows it.
 dashboard-picture: .venv .venv/programs

@@ -75,7 +75,7 @@ OWNED_LIBRARIES = {
     "backports": {"zstd"},
     "obstore": {"recovery"},
     "crc32c": {"storage", "wire", "archive"},
-    "duckdb": {"archive"},
+    "duckdb": {"archive", "drills"},  # a drill reads an export as its users do
     "numpy": {"archive"},
     "aiohttp": {"gateway", "relay"},
     "nats": {"relay"},

@@ -22,7 +22,7 @@ from raftpay.drills.history import FOLDER_NAME, PastDrill, history
 from raftpay.drills.machines import NewMachines, live_machines
 from raftpay.drills.network import move_in
 from raftpay.drills.node import drill_node
-from raftpay.drills.page import CASE_HEADS, amounts, case_row, lost_count, outage, phases, subject
+from raftpay.drills.page import CASE_HEADS, amounts, case_row, lost_count, lost_words, outage, phases, subject
 from raftpay.drills.payers import Payers
 from raftpay.drills.quorum import drill_quorum
 from raftpay.drills.report import Course, Report
@@ -32,6 +32,8 @@ from raftpay.drills.site import drill_site
 from raftpay.drills.standards import seconds
 from raftpay.drills.standby import drill_new_switch, drill_promote, drill_switch
 from raftpay.drills.strikes import ISOLATED_KINDS, KINDS
+from raftpay.drills.system import DISASTERS
+from raftpay.drills.system.disasters import drill_system
 from raftpay.errors import ConfigError
 from raftpay.local.cluster import LocalCluster
 from raftpay.ops.members import ClusterView, view_cluster
@@ -349,6 +351,32 @@ def promote(settings: Settings, payments: int, out: Path | None) -> int:
     return _run(settings, course, out, lambda folder: drill_promote(folder, course, say))
 
 
+@drill.command(epilog="\b\nDisasters:\n" + "\n".join(f"{kind:<8} {meaning}" for kind, meaning in DISASTERS.items()))
+@click.argument("disasters", nargs=-1, type=click.Choice(list(DISASTERS)), metavar="[DISASTER]…")
+@click.option(
+    "--seed", type=int, metavar="S", help="Determines the disasters, the orders and the moments.  [default: a new one]"
+)
+@out_option
+@operator_option
+@pass_settings
+def system(settings: Settings, disasters: tuple[str, ...], seed: int | None, out: Path | None) -> int:
+    """Let disasters strike a whole payment system.
+
+    Two sites with TLS, gateways, relays and an export are made for the drill. An application pays over HTTP, and keeps
+    balances from webhooks. The disasters that you name strike in that order, or else three that the seed picks. After
+    each, the drill recovers with the runbook's commands. It passes if application, receiver, export and ledger then
+    agree to the cent, nothing is doubled, every loss was listed, and `raftpay status` has noticed.
+
+    \b
+    raftpay drill system site
+    raftpay drill system --seed 7
+    """
+    number = random.randrange(10**6) if seed is None else seed
+    kinds = disasters or random.Random(number).sample(list(DISASTERS), k=3)
+    course = Course("system", f"Disasters strike two sites and their application: {', '.join(kinds)} (seed {number})")
+    return _run(settings, course, out, lambda folder: drill_system(kinds, number, folder, course, say))
+
+
 def _followed_by(standby: ClusterView, primary: ClusterConfig, certificate: Path | None) -> int:
     """The founding id of the primary. Raises ConfigError unless it is the cluster that the standby would end."""
     addresses = {node.name: node.client for node in primary.nodes.values()}
@@ -459,4 +487,4 @@ def _figures(report: Report) -> Iterator[tuple[str, str]]:
     yield "payments acknowledged", f"{report.acknowledged:,}"
     lost = report.lost
     which = f" ({amounts(lost)}), from the last {seconds(report.lost_age_s)}" if lost.count else ""
-    yield "lost", lost_count(report) + which
+    yield lost_words(report), lost_count(report) + which

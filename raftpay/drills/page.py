@@ -15,6 +15,7 @@ from raftpay.drills.picture.timeline import Series
 from raftpay.drills.report import Case, Payments, Report
 from raftpay.drills.standards import answers, seconds
 from raftpay.drills.strikes import KINDS
+from raftpay.drills.system import DISASTERS
 
 _TITLES: Final = {
     "faults": "Drill: faults under load",
@@ -25,6 +26,7 @@ _TITLES: Final = {
     "quorum": "Drill: a majority of disks is lost",
     "switch": "Drill: payments move to the standby cluster",
     "promote": "Drill: the primary cluster is lost",
+    "system": "Drill: disasters strike the whole payment system",
 }
 _PHASES: Final = (
     ("detected", "Detected", "a program that watches the cluster noticed"),
@@ -101,6 +103,11 @@ def lost_count(report: Report | PastDrill) -> str:
     return f"{report.lost.count:,}" if report.is_good or is_judged or report.lost.count else "unknown"
 
 
+def lost_words(report: Report) -> str:
+    """What became of the payments that `lost_count` counts."""
+    return "lost and brought back" if report.drill == "system" and report.is_good and report.lost.count else "lost"
+
+
 def amounts(some: Payments) -> str:
     """The sums, such as "1,234.50 EUR"."""
     return ", ".join(f"{_grouped(money.format(amount, currency))} {currency}" for currency, amount in some.sums.items())
@@ -114,7 +121,7 @@ def _grouped(amount: str) -> str:
 def _figures(report: Report) -> Iterator[str]:
     recovery = report.recovery
     yield _figure(outage(report), "without payments" if recovery else "longest time without payments")
-    yield _figure(lost_count(report), "acknowledged payments lost")
+    yield _figure(lost_count(report), f"acknowledged payments {lost_words(report)}")
     if recovery is None:
         yield _figure(f"{len(report.strikes) + len(report.cases):,}", "faults under load")
     else:
@@ -179,7 +186,7 @@ def _lost(report: Report) -> str:
 def _strikes(report: Report) -> Iterator[Sequence[str]]:
     for kind in dict.fromkeys(strike.kind for strike in report.strikes):
         found = [strike.silence_s for strike in report.strikes if strike.kind == kind]
-        yield kind, f"{len(found):,}", seconds(max(found)), KINDS[kind]
+        yield kind, f"{len(found):,}", seconds(max(found)), (KINDS | DISASTERS)[kind]
 
 
 def _table(title: str, heads: Sequence[str], rows: Iterable[Sequence[str]], *, numbers: Sequence[int] = ()) -> str:

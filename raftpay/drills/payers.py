@@ -32,39 +32,20 @@ _OPEN: Final = 0
 _REFUSED: Final = -1
 
 
-class Payers(Generator):
-    """Pay within the context, or from `start` on, each batch until it is answered. First the accounts are opened.
+class Background(Generator):
+    """A load in a thread of its own, within the context or from `start` on.
 
-    What a transfer says follows from its number, so only answers have to be remembered.
-
-    name: begins the ids of all accounts and transfers; None for one that no other drill has.
-    per_s: payments a second, of all payers together; None for as many as the cluster answers.
-    tasks: how many payers there are. batch: payments in each call. acks_max: older `acks` than so many may be dropped.
-
-    acks: each answered batch. answered, refused: how many payments. refusals: the first of each kind.
-    _answers: by the transfer's number: its ledger time as the payer was told it, or one of the constants above.
+    acks: each answered call; older ones than acks_max may be dropped. answered: how many payments.
+    is_paced: see `run_load`.
     """
 
     def __init__(
-        self,
-        addresses: Iterable[str],
-        *,
-        name: str | None = None,
-        currency: str = "EUR",
-        per_s: float | None = None,
-        tasks: int = TASKS,
-        batch: int = BATCH,
-        acks_max: float = math.inf,
-        certificate: Path | None = None,
+        self, place: Place, schedule: Schedule, payers: int, *, acks_max: float = math.inf, is_paced: bool = False
     ) -> None:
-        schedule = Schedule(math.inf, None if per_s is None else per_s / batch, clock=time.monotonic)
-        super().__init__(Place(list(addresses), certificate), schedule, tasks)
-        self._name, self.currency = name or f"drill-{secrets.token_hex(4)}", currency
-        self._batch, self._acks_max, self._is_paced = batch, acks_max, per_s is not None
+        super().__init__(place, schedule, payers)
+        self._acks_max, self._is_paced = acks_max, is_paced
         self.acks: list[Ack] = []
-        self.answered = self.refused = 0
-        self.refusals: dict[str, str] = {}
-        self._answers = array("q")
+        self.answered = 0
         self._progress = threading.Condition()
         self._ended: Future[None] = Future()
         self._abandoned: Future[None] = Future()
@@ -79,43 +60,6 @@ class Payers(Generator):
 
     def __exit__(self, *_: object) -> None:
         self.abandon()
-
-    # --- what was sent, and what was answered
-
-    @property
-    def accounts(self) -> list[str]:
-        return [self._account(number) for number in range(ACCOUNTS)]
-
-    def transfer(self, number: int) -> Transfer:
-        """What the payers send under this number. Debit and credit differ, and all pairs occur."""
-        debit, distance = number % ACCOUNTS, 1 + number // ACCOUNTS % (ACCOUNTS - 1)
-        return Transfer(
-            f"{self._name}:{number}",
-            self._account(debit),
-            self._account((debit + distance) % ACCOUNTS),
-            1 + number * 7_919 % 99_991,
-            reference=_REFERENCE,
-        )
-
-    @property
-    def sent(self) -> int:
-        """Transfers have the numbers from 0 up to this one."""
-        return len(self._answers)
-
-    def open(self, first: int = 0) -> list[int]:
-        """The numbers of the transfers that were sent and not answered, so that they may be in the ledger or not."""
-        return [number for number, answer in enumerate(self._answers[first:], first) if answer == _OPEN]
-
-    def acknowledged_at(self, number: int) -> int | None:
-        """The ledger time of a transfer that was answered as made, or a later one if it was sent again."""
-        answer = self._answers[number]
-        return None if answer in (_OPEN, _REFUSED) else answer
-
-    def acknowledged(self) -> Iterator[int]:
-        """The numbers of the transfers that were answered as made."""
-        return (number for number, answer in enumerate(self._answers) if answer not in (_OPEN, _REFUSED))
-
-    # --- for the drill
 
     def wait_for_more(self, count: int, *, at_most_s: float = math.inf) -> None:
         """Wait until so many more payments are answered, or for so long. Raises LocalClusterError if there is no answer
@@ -152,6 +96,101 @@ class Payers(Generator):
         if self._ended.done():
             self._ended.result()
 
+    def _note(self, began_s: float, done: int) -> None:
+        with self._progress:
+            now_s = time.monotonic()
+            self.acks.append(Ack(now_s, done, now_s - began_s))
+            self.answered += done
+            if len(self.acks) > 2 * self._acks_max:
+                del self.acks[: len(self.acks) // 2]
+            self._progress.notify_all()
+
+    def _live(self) -> None:
+        try:
+            run_load(self._run(), is_paced=self._is_paced)
+        except BaseException as error:  # noqa: BLE001 - whoever waits for the payers raises it
+            self._ended.set_exception(error)
+        else:
+            self._ended.set_result(None)
+        with self._progress:
+            self._progress.notify_all()
+
+    async def _run(self) -> None:
+        work = asyncio.create_task(self._generate())
+        asyncio.wrap_future(self._abandoned).add_done_callback(lambda _: work.cancel())
+        with suppress(asyncio.CancelledError):
+            await work
+
+
+class Payers(Background):
+    """Pay within the context, or from `start` on, each batch until it is answered. First the accounts are opened.
+
+    What a transfer says follows from its number, so only answers have to be remembered.
+
+    name: begins the ids of all accounts and transfers; None for one that no other drill has.
+    per_s: payments a second, of all payers together; None for as many as the cluster answers.
+    tasks: how many payers there are. batch: payments in each call.
+
+    refused: how many payments. refusals: the first of each kind.
+    _answers: by the transfer's number: its ledger time as the payer was told it, or one of the constants above.
+    """
+
+    def __init__(
+        self,
+        addresses: Iterable[str],
+        *,
+        name: str | None = None,
+        currency: str = "EUR",
+        per_s: float | None = None,
+        tasks: int = TASKS,
+        batch: int = BATCH,
+        acks_max: float = math.inf,
+        certificate: Path | None = None,
+    ) -> None:
+        schedule = Schedule(math.inf, None if per_s is None else per_s / batch, clock=time.monotonic)
+        super().__init__(
+            Place(list(addresses), certificate), schedule, tasks, acks_max=acks_max, is_paced=per_s is not None
+        )
+        self._name, self.currency = name or f"drill-{secrets.token_hex(4)}", currency
+        self._batch, self.refused = batch, 0
+        self.refusals: dict[str, str] = {}
+        self._answers = array("q")
+
+    # --- what was sent, and what was answered
+
+    @property
+    def accounts(self) -> list[str]:
+        return [self._account(number) for number in range(ACCOUNTS)]
+
+    def transfer(self, number: int) -> Transfer:
+        """What the payers send under this number. Debit and credit differ, and all pairs occur."""
+        debit, distance = number % ACCOUNTS, 1 + number // ACCOUNTS % (ACCOUNTS - 1)
+        return Transfer(
+            f"{self._name}:{number}",
+            self._account(debit),
+            self._account((debit + distance) % ACCOUNTS),
+            1 + number * 7_919 % 99_991,
+            reference=_REFERENCE,
+        )
+
+    @property
+    def sent(self) -> int:
+        """Transfers have the numbers from 0 up to this one."""
+        return len(self._answers)
+
+    def open(self, first: int = 0) -> list[int]:
+        """The numbers of the transfers that were sent and not answered, so that they may be in the ledger or not."""
+        return [number for number, answer in enumerate(self._answers[first:], first) if answer == _OPEN]
+
+    def acknowledged_at(self, number: int) -> int | None:
+        """The ledger time of a transfer that was answered as made, or a later one if it was sent again."""
+        answer = self._answers[number]
+        return None if answer in (_OPEN, _REFUSED) else answer
+
+    def acknowledged(self) -> Iterator[int]:
+        """The numbers of the transfers that were answered as made."""
+        return (number for number, answer in enumerate(self._answers) if answer not in (_OPEN, _REFUSED))
+
     # --- on the payers' own loop
 
     async def _pay(self, client: AsyncClient) -> None:
@@ -168,36 +207,11 @@ class Payers(Generator):
                 self.refusals.setdefault(outcome.result.name, outcome.result.sentence)
         return len(numbers)
 
-    def _note(self, began_s: float, done: int) -> None:
-        with self._progress:
-            now_s = time.monotonic()
-            self.acks.append(Ack(now_s, done, now_s - began_s))
-            self.answered += done
-            if len(self.acks) > 2 * self._acks_max:
-                del self.acks[: len(self.acks) // 2]
-            self._progress.notify_all()
-
     def _account(self, number: int) -> str:
         return f"{self._name}:a{number}"
 
-    def _live(self) -> None:
-        try:
-            run_load(self._run(), is_paced=self._is_paced)
-        except BaseException as error:  # noqa: BLE001 - whoever waits for the payers raises it
-            self._ended.set_exception(error)
-        else:
-            self._ended.set_result(None)
-        with self._progress:
-            self._progress.notify_all()
-
-    async def _run(self) -> None:
-        work = asyncio.create_task(self._pay_all())
-        asyncio.wrap_future(self._abandoned).add_done_callback(lambda _: work.cancel())
-        with suppress(asyncio.CancelledError):
-            await work
-
-    async def _pay_all(self) -> None:
+    async def _generate(self) -> None:
         async with self.place.client() as client:
             await client.create_accounts([Account(account, self.currency) for account in self.accounts])
         self._schedule.skip_backlog()
-        await self._generate()
+        await super()._generate()

@@ -57,6 +57,8 @@ def answers(report: Report) -> Iterator[Answer]:
 
 
 def _rated(report: Report, rating: str) -> str:
+    if report.drill == "system":
+        return "This drill stalls the backup and pauses for its checks, so it shows no level. Run raftpay drill promote"
     if report.drill not in _DISASTERS:
         return _NO_DISASTER
     where = "Your backup, restored on one machine" if report.is_live else "A test cluster, all sites on one machine"

@@ -1,0 +1,17 @@
+"""`raftpay drill system`: disasters strike a whole payment system, and the runbook's commands bring it back.
+
+`sites` runs the product: nodes, gateways, relays and an operator's commands. `shop` and `receiver` stand for the user's
+programs, and speak only HTTP. `disasters` has the stories, `rehearsal` the steps that they share, `verdict` the checks.
+"""
+
+from typing import Final
+
+DISASTERS: Final = {
+    "switch": "payments move to the standby, and back",
+    "site": "a site is lost, with payments that are in no backup",
+    "mistake": "the ledger is restored to before a wrong payment",
+    "quorum": "two of three disks are lost, and the last one was behind",
+    "copy": "a test copy gets production's relay and export",
+    "relay": "the host of the sending relay is lost, then the other's",
+    "return": "a lost site comes back after its standby has taken over",
+}

@@ -1,0 +1,223 @@
+"""The seven disasters, each with its recovery as docs/runbook.md gives it.
+
+Each begins and ends with a live site and a standby that follows it, so they can come in any order.
+"""
+
+import json
+import random
+import re
+import shutil
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.drills.load import Place
+from raftpay.drills.picture.timeline import Span, longest_gap
+from raftpay.drills.report import Course, Strike
+from raftpay.drills.system import DISASTERS
+from raftpay.drills.system.orders import FLOAT, SUPPLIER
+from raftpay.drills.system.receiver import Receiver, serving
+from raftpay.drills.system.rehearsal import Rehearsal, System
+from raftpay.drills.system.shop import Shop
+from raftpay.drills.system.sites import CLUSTER_ID, PATIENCE_S, TRANSCRIPT_NAME, Sites, wait_until
+from raftpay.drills.system.verdict import copy_refused, few_commands, taken_over
+from raftpay.errors import LocalClusterError
+from raftpay.ops.new_cluster import IDENTITY_NAME
+
+# Payments between two events: at least an order of each customer.
+_STEP: Final = (22, 44)
+
+
+def drill_system(kinds: Sequence[str], seed: int, folder: Path, course: Course, say: Callable[[str], None]) -> None:
+    """Build a system in this folder, and let these disasters strike it. It stops after the first that ends wrong."""
+    dice, receiver = random.Random(seed), Receiver()
+    with serving(receiver) as url, closing(Sites(folder, webhook_url=url, secret=receiver.secret)) as sites:
+        course.cluster_id, course.target = CLUSTER_ID, (folder / "backup").as_uri()
+        token, system = sites.build(), System(sites, receiver, course)
+        # It begins at the end of the ledger.
+        _wait_sending(sites)
+        gateways = [sites.live.gateway_port, sites.other.gateway_port]
+        for number, kind in enumerate(kinds, start=1):
+            say(f"{number}. {kind}: {DISASTERS[kind]}")
+            with Shop(f"{dice.getrandbits(32):08x}", Place(sites.addresses), gateways, token) as shop:
+                now = Rehearsal(system, shop, dice.randint(*_STEP))
+                try:
+                    _strike(kind, now, dice)
+                finally:
+                    course.acks += shop.acks
+                    course.findings += [replace(one, claim=f"{number}. {kind}: {one.claim}") for one in now.findings]
+            if not all(one.is_good for one in now.findings):
+                break
+    # Beside the report, where it outlasts the clusters.
+    shutil.move(folder / TRANSCRIPT_NAME, folder.parent)
+
+
+def _strike(kind: str, now: Rehearsal, dice: random.Random) -> None:
+    now.pay()
+    now.export()
+    struck, began_at = now.sites.live.name, time.monotonic()
+    _STORIES[kind](now, dice)
+    now.check_calm()
+    silence = longest_gap(now.shop.acks)
+    lasted = Span(began_at, time.monotonic())
+    now.system.course.strikes.append(Strike(kind, struck, lasted, silence.length_s if silence else 0.0))
+
+
+def _switch_and_back(now: Rehearsal, _: random.Random) -> None:
+    sites = now.sites
+    for is_back in (False, True):
+        sites.other.run("standby switch", "--yes")
+        sites.swap()
+        now.check_new_token()
+        now.notice(sites.other, "ledger_closed")
+        now.pay()
+        if is_back:
+            now.judge()
+        sites.make_standby()
+
+
+def _lose_site(now: Rehearsal, dice: random.Random) -> None:
+    _promote(now, dice)
+    now.judge()
+    now.findings.append(few_commands(now.sites.live.commands))
+    now.sites.make_standby()
+
+
+def _old_site_returns(now: Rehearsal, dice: random.Random) -> None:
+    _promote(now, dice)
+    old = now.sites.other
+    # Without the backup target it cannot know that it was replaced.
+    old.start_nodes()
+    now.sites.start_programs(old)
+    now.check_new_token()
+    now.pay()
+    old.mount()
+    now.notice(old, "ledger_closed")
+    now.pay()
+    now.judge()
+    now.sites.make_standby()
+
+
+def _promote(now: Rehearsal, dice: random.Random) -> None:
+    old, new = now.sites.live, now.sites.other
+    old.unmount()
+    _pay_in_vain(now, dice)
+    old.lose()
+    now.notice(old, "no_quorum")
+    now.sites.swap()
+    new.commands.clear()
+    new.run("standby promote", "--accept-loss")
+    now.reconcile(old.disks())
+    now.pay()
+
+
+def _undo_mistake(now: Rehearsal, dice: random.Random) -> None:
+    live, mistake = now.sites.live, f"mistake-{dice.getrandbits(32):08x}"
+    live.run("transfer", FLOAT, SUPPLIER, "1000000.00", "--id", mistake)
+    _pay_in_vain(now, dice)
+    live.wait_backed_up()
+    live.cluster.stop()
+    disks, file = live.move_disks_aside(), live.cluster.config_path
+    file.write_text(re.sub(r"\[standby\][^\[]*", "", file.read_text()))
+    live.restore("--before", mistake)
+    _open(now)
+    now.reconcile(disks, "--mistake", mistake, "--unaffected", FLOAT, "--unaffected", SUPPLIER)
+    _replace_orphan(now)
+
+
+def _lose_quorum(now: Rehearsal, dice: random.Random) -> None:
+    """The worst case: the backup has stalled, and the disk that is left was behind."""
+    live = now.sites.live
+    live.unmount()
+    now.pay()
+    survivor = dice.choice(sorted(set(live.cluster.names) - {live.leader().name}))
+    live.wait_applied(survivor)
+    live.cluster.kill(survivor)
+    _pay_in_vain(now, dice)
+    live.cluster.kill_all()
+    for name in set(live.cluster.names) - {survivor}:
+        shutil.rmtree(live.cluster.config.node(name).data)
+    now.notice(live, "no_quorum")
+    live.mount()
+    (disk,) = live.move_disks_aside()
+    plan = disk.with_name("recovery-plan.json")
+    live.run("recover plan", disk, "--identity", IDENTITY_NAME, "--out", plan)
+    live.run("recover apply", plan, "--identity", IDENTITY_NAME)
+    live.start_nodes()
+    _open(now)
+    now.send_again(json.loads(plan.read_bytes())["complete_until"])
+    _replace_orphan(now)
+
+
+def _pay_in_vain(now: Rehearsal, dice: random.Random) -> None:
+    """These payments are about to be lost. The receiver has them by then, and the export may."""
+    now.pay()
+    if dice.random() < 0.5:
+        now.export()
+
+
+def _open(now: Rehearsal) -> None:
+    now.notice(now.sites.live, "ledger_unopened")
+    now.sites.live.run("open", "--yes")
+
+
+def _replace_orphan(now: Rehearsal) -> None:
+    """The standby still follows the cluster that was replaced."""
+    now.pay()
+    now.judge()
+    now.notice(now.sites.other, "standby_orphaned")
+    now.sites.make_standby()
+
+
+def _test_copy(now: Rehearsal, _: random.Random) -> None:
+    sites, lab = now.sites, now.sites.lab
+    sites.clone(lab, "--copy")
+    lab.run("open", "--yes")
+    now.notice(lab, "test_copy")
+    lab.run("transfer", FLOAT, SUPPLIER, "1000000.00", "--id", "only-a-test")
+    tried = [
+        lab.run("relay", *sites.relay_options(lab), codes=(0, 1, 2)),
+        lab.run("export", "--to", now.system.export_target, codes=(0, 1, 2)),
+    ]
+    now.findings.append(copy_refused(tried))
+    now.pay()
+    now.judge()
+    lab.lose()
+
+
+def _lose_relay_hosts(now: Rehearsal, _: random.Random) -> None:
+    sites = now.sites
+    _wait_sending(sites)
+    for site in sorted((sites.live, sites.other), key=lambda site: not site.is_sending()):
+        site.kill("relay")
+        lost_at = time.monotonic()
+        shutil.rmtree(sites.relay_host(site))
+        now.shop.wait_for_more(_STEP[0])
+        if "relay" in (*sites.live.programs, *sites.other.programs):
+            now.system.receiver.wait_for(now.last_paid(), PATIENCE_S)
+            now.findings.append(taken_over(time.monotonic() - lost_at))
+    now.shop.finish()
+    now.notice(sites.live, "relay_absent")
+    for site in (sites.live, sites.other):
+        sites.start_programs(site)
+    now.judge()
+
+
+def _wait_sending(sites: Sites) -> None:
+    if not wait_until(lambda: sites.live.is_sending() or sites.other.is_sending()):
+        raise LocalClusterError(f"no relay sends after {PATIENCE_S:g} s: see the logs in {sites.root}")
+
+
+_STORIES: Final[dict[str, Callable[[Rehearsal, random.Random], None]]] = {
+    "switch": _switch_and_back,
+    "site": _lose_site,
+    "mistake": _undo_mistake,
+    "quorum": _lose_quorum,
+    "copy": _test_copy,
+    "relay": _lose_relay_hosts,
+    "return": _old_site_returns,
+}

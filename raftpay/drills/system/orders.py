@@ -1,0 +1,82 @@
+"""What the drill's shop sends for an order, and what it then enters in its own books. Pure.
+
+Each payment spends what an earlier one brought, so a recovery that changes their order gets one refused. The two that
+are refused could be paid later, so a recovery that forgets a refusal gets one paid.
+"""
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Final
+
+from raftpay import money
+from raftpay.drills.judge import Line
+from raftpay.payments.iso20022 import sample
+
+CURRENCY: Final = "EUR"
+# The name in the shop's token, which is limited to accounts that begin with it.
+SHOP: Final = "shop"
+# An operator opens these, without limits.
+FLOAT: Final = "shop:float"
+FEES: Final = "shop:fees"
+SUPPLIER: Final = "supplier"
+ISO_PATH: Final = "/v1/iso20022"
+
+
+@dataclass(frozen=True, slots=True)
+class Write:
+    """One HTTP request. lines: the transfers that it makes; an ISO payment goes by its end-to-end id.
+
+    moves: they move money, unlike a hold or a void. is_refused: the ledger must refuse it, now and for ever.
+    """
+
+    id: str
+    method: str
+    path: str
+    body: str
+    lines: tuple[Line, ...] = ()
+    moves: bool = True
+    is_refused: bool = False
+
+
+def order(name: str, price: int) -> Iterator[Write]:
+    """All writes of an order. The last one ends its hold, and may be sent much later. price: in minor units."""
+    wallet, seller = f"{SHOP}:{name}:wallet", f"{SHOP}:{name}:seller"
+
+    def line(part: str, debit: str, credit: str, amount: int = price) -> Line:
+        return Line(f"{name}-{part}", debit, credit, amount, CURRENCY)
+
+    for account in (wallet, seller):
+        yield _put("accounts", account, {"currency": CURRENCY, "overdraft_limit": "0"})
+    yield replace(_transfer(line("fee", wallet, FEES)), lines=(), is_refused=True)
+    yield replace(_message(line("early", wallet, SUPPLIER)), lines=(), is_refused=True)
+    yield _transfer(line("top-up", FLOAT, wallet, 6 * price))
+    yield _transfer(line("fee-again", wallet, FEES))
+    hold = line("hold", wallet, SUPPLIER, 2 * price)
+    yield replace(_put("holds", hold.id, {**_leg(hold), "flags": ["maker_only"]}, hold), moves=False)
+    legs = line("sale/0", wallet, seller), line("sale/1", wallet, FEES, 1 + price // 10)
+    yield _put("transactions", f"{name}-sale", {"legs": [_leg(leg) for leg in legs]}, *legs)
+    yield _message(line("payout", seller, SUPPLIER))
+    if price % 4:
+        post = line("capture", wallet, SUPPLIER)
+        yield Write(post.id, "POST", f"/v1/holds/{hold.id}/post", json.dumps({"amount": str(price)}), (post,))
+    else:
+        void = hold._replace(id=f"{name}-void")
+        yield Write(void.id, "POST", f"/v1/holds/{hold.id}/void", "{}", (void,), moves=False)
+
+
+def _leg(line: Line) -> dict[str, object]:
+    return {"debit_account": line.debit_account, "credit_account": line.credit_account, "amount": str(line.amount)}
+
+
+def _put(kind: str, name: str, body: dict[str, object], *lines: Line) -> Write:
+    return Write(name, "PUT", f"/v1/{kind}/{name}", json.dumps(body), lines)
+
+
+def _transfer(line: Line) -> Write:
+    return _put("transfers", line.id, _leg(line), line)
+
+
+def _message(line: Line) -> Write:
+    row = line.id, line.debit_account, line.credit_account, money.format(line.amount, CURRENCY), CURRENCY, "", "payout"
+    return Write(line.id, "POST", ISO_PATH, "".join(sample.order(line.id, lambda: iter([row]))), (line,))

@@ -1,0 +1,189 @@
+"""One disaster from its first payment to its verdict: the runbook's steps that disasters share, and their checks."""
+
+import json
+import time
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import duckdb
+
+from raftpay.drills.judge import Finding, Line, finding, ledger_size, same_ledger
+from raftpay.drills.recovering import nodes_of
+from raftpay.drills.report import Course, Payments
+from raftpay.drills.system.orders import CURRENCY, FEES, ISO_PATH, Write
+from raftpay.drills.system.receiver import Receiver
+from raftpay.drills.system.shop import Answer, Shop, understand
+from raftpay.drills.system.sites import PATIENCE_S, Site, Sites, wait_until
+from raftpay.drills.system.verdict import Booking, Evidence, agreement, all_listed, lacking, reconciled
+from raftpay.drills.system.web import fetch
+from raftpay.errors import LocalClusterError
+from raftpay.ledger import TransferRecord
+from raftpay.ops.check import check_books
+
+# Each look starts a process.
+_STATUS_EVERY_S: Final = 4.0
+_ROWS: Final = "SELECT id, debit_account, credit_account, moved, held FROM read_parquet(?) WHERE currency = ?"
+
+
+@dataclass(slots=True)
+class System:
+    """What lasts from disaster to disaster. told: the writes of earlier ones. exports: how many targets were begun."""
+
+    sites: Sites
+    receiver: Receiver
+    course: Course
+    told: list[Write] = field(default_factory=list)
+    exports: int = 1
+
+    @property
+    def export_target(self) -> Path:
+        return self.sites.root / f"export-{self.exports}"
+
+
+class Rehearsal:
+    """step: payments between two events. findings: of this disaster. _noticed: the conditions that it was to cause."""
+
+    def __init__(self, system: System, shop: Shop, step: int) -> None:
+        self.system, self.sites, self.shop, self._step = system, system.sites, shop, step
+        self.findings: list[Finding] = []
+        self._noticed: set[str] = set()
+        self._has_lost = False
+
+    def pay(self) -> None:
+        """Let the shop pay for a while, and the receiver hear of it. Raises LocalClusterError."""
+        self.shop.wait_for_more(self._step)
+        if not self.system.receiver.wait_for(self.last_paid(), PATIENCE_S):
+            raise LocalClusterError(f"no webhook told of a payment within {PATIENCE_S:g} s")
+
+    def last_paid(self) -> str:
+        return next((one.lines[0].id for one, _ in reversed(self.shop.told) if one.lines and one.path != ISO_PATH), "")
+
+    def export(self) -> None:
+        """The scheduled export. If its target has rows that were lost, the operator names a new one."""
+        live, codes = self.sites.live, (0, 1) if self._has_lost else (0,)
+        if live.run("export", "--to", self.system.export_target, codes=codes, is_step=False).returncode:
+            self.system.exports += 1
+            live.run("export", "--to", self.system.export_target)
+
+    # --- after a loss
+
+    def reconcile(self, disks: Iterable[Path], *options: str) -> None:
+        """Bring back what the opened ledger lacks from the old disks, and admit writes."""
+        lost, live = self._count_loss(), self.sites.live
+        done = live.run("reconcile", *(f"--old={disk}" for disk in disks), *options, "--apply", "--yes", "--json")
+        self.findings += reconciled(lost, set(json.loads(done.stdout)["brought_back"]), self._transfers())
+        # A caller may repeat any request, and must get its old answer.
+        self._admit(self._told())
+
+    def send_again(self, complete_until_ns: int) -> None:
+        """No disk has what was lost: admit writes, and let the shop repeat what it was told after that time."""
+        lost = self._count_loss()
+        later = [write for write, at_ns in self.shop.told if at_ns > complete_until_ns and not write.is_refused]
+        names = {line.id for write in later for line in write.lines}
+        self.findings.append(all_listed(lost, names, "came after the time that recover names"))
+        self._admit(later)
+
+    def _count_loss(self) -> list[Line]:
+        self._has_lost = True
+        if not self.shop.wait_turned_away():
+            raise LocalClusterError("the gateways did not refuse writes as `restored` before they were admitted")
+        self.notice(self.sites.live, "writes_not_admitted")
+        lost, course = lacking(self._told(), self._transfers()), self.system.course
+        total = course.lost.sums.get(CURRENCY, 0) + sum(line.amount for line in lost)
+        course.at_risk = course.lost = Payments(course.lost.count + len(lost), {CURRENCY: total})
+        last_ns = self.shop.told[-1][1]
+        oldest_ns = next((at_ns for write, at_ns in self.shop.told if {*write.lines} & {*lost}), last_ns)
+        course.lost_age_s = max(course.lost_age_s, (last_ns - oldest_ns) / 1e9)
+        return lost
+
+    def _admit(self, repeated: Sequence[Write]) -> None:
+        self.sites.live.run("admit", "--yes")
+        self.shop.go_on(repeated)
+
+    # --- checks
+
+    def notice(self, site: Site, condition: str) -> None:
+        """Check that `raftpay status` reports this condition there."""
+        self._noticed.add(condition)
+        began_at = time.monotonic()
+        is_found = wait_until(lambda: condition in _conditions(site), pause_s=_STATUS_EVERY_S)
+        found = f"at {site.name}, {'' if is_found else 'not '}within {time.monotonic() - began_at:.0f} s"
+        self.findings.append(Finding(f"status reports {condition}", is_found, found))
+
+    def check_calm(self) -> None:
+        """Other conditions do not count: a crowded machine does starve its nodes."""
+
+        def left() -> list[str]:
+            return sorted(self._noticed & {*_conditions(self.sites.live), *_conditions(self.sites.other)})
+
+        wrong = [] if wait_until(lambda: not left(), pause_s=_STATUS_EVERY_S) else left()
+        self.findings.append(finding("status reports none of that afterwards", wrong, "at both sites"))
+
+    def check_new_token(self) -> None:
+        """The old cluster runs, and has never heard of it."""
+        token = self.sites.grant(f"auditor-{time.time_ns()}", "--role=reader")
+        wrong = [site.name for site in (self.sites.live, self.sites.other) if not is_accepted(site.gateway_port, token)]
+        self.findings.append(finding("a new token works beside the old cluster", wrong, "at both gateways"))
+
+    def judge(self) -> None:
+        """End the shop's orders, and compare all four parties."""
+        system, live = self.system, self.sites.live
+        self.shop.finish()
+        system.told += self._told()
+        certificate = live.cluster.config.certificate
+        books = check_books(nodes_of(live.cluster), deadline_s=PATIENCE_S, certificate=certificate)
+        transfers = self._transfers()
+        self.export()
+        for last in transfers[-1:]:
+            system.receiver.wait_for(last.id, PATIENCE_S)
+        evidence = Evidence(
+            told=system.told,
+            surprises=self.shop.surprises,
+            transfers=transfers,
+            accounts=[one for one in live.witness().all_accounts() if one.currency == CURRENCY],
+            received=system.receiver.bookings,
+            exported=_exported(system.export_target),
+        )
+        self.findings += [
+            *agreement(evidence),
+            same_ledger("the ledger is the same on every node", books, "digest {} at log entry {:,}"),
+            finding("no gateway or relay needed a restart", self.sites.died(), "none has ended by itself"),
+        ]
+        system.course.ledger = ledger_size(live.addresses[0], certificate)
+
+    def _told(self) -> list[Write]:
+        return [write for write, _ in self.shop.told]
+
+    def _transfers(self) -> list[TransferRecord]:
+        """ISO messages are recorded in another currency."""
+        return [one for one in self.sites.live.witness().walk() if one.currency == CURRENCY]
+
+
+def _conditions(site: Site) -> Collection[str]:
+    done = site.run("status", "--json", codes=(0, 1, 3), is_step=False)
+    if not done.stdout:
+        raise LocalClusterError(f"`raftpay status` at {site.name} failed: {done.stderr.strip()}")
+    status = json.loads(done.stdout)
+    # Nothing is wrong with a copy, so it is no finding.
+    is_copy = any(node["is_up"] and node["epoch"]["is_copy"] for node in status["nodes"])
+    return [one["condition"] for one in status["findings"]] + ["test_copy"] * is_copy
+
+
+def is_accepted(port: int, token: str) -> bool:
+    """Whether the gateway there answers a read with this token."""
+    answers = []
+
+    def is_final() -> bool:
+        answers.append(understand(*fetch(port, f"/v1/accounts/{FEES}", {"Authorization": f"Bearer {token}"})))
+        return answers[-1] is not Answer.AGAIN
+
+    return wait_until(is_final) and answers[-1] is Answer.MADE
+
+
+def _exported(target: Path) -> list[Booking]:
+    """As a user of the export reads it."""
+    files = [str(path) for path in target.glob("transfers/*/*.parquet")]
+    with duckdb.connect() as database:
+        return [Booking(*row) for row in database.execute(_ROWS, [files, CURRENCY]).fetchall()] if files else []

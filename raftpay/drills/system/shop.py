@@ -1,0 +1,127 @@
+"""The drill's application: it pays over HTTP with a limited token, and does what each error advises.
+
+no reply, `same_id`, PDNG    the same again, at any gateway
+`new_id`, RJCT               the order goes on under other ids
+`restored`                   nothing, until an operator says that writes are admitted
+anything else                a surprise, which fails the drill
+"""
+
+import asyncio
+import itertools
+import json
+import math
+import random
+import time
+from collections.abc import Sequence
+from concurrent.futures import Future
+from enum import Enum
+from typing import Final
+
+from raftpay.client import AsyncClient
+from raftpay.drills.load import Place, Schedule
+from raftpay.drills.payers import SILENCE_MAX_S, Background
+from raftpay.drills.system.orders import ISO_PATH, Write, order
+from raftpay.drills.system.web import NO_REPLY, fetch
+from raftpay.errors import LocalClusterError, OutcomeUnknown
+
+_CUSTOMERS: Final = 3
+_WRITES_PER_S: Final = 20
+_RETRY_AFTER_S: Final = 0.3
+
+
+class Answer(Enum):
+    MADE = "made"
+    REFUSED = "refused"
+    AGAIN = "again"
+    RESTORED = "restored"
+    SURPRISE = "surprise"
+
+
+def understand(status: int, body: str) -> Answer:
+    """What a gateway's reply tells its caller."""
+    if status in (NO_REPLY, 202):
+        return Answer.AGAIN
+    if status in (200, 201):
+        return Answer.REFUSED if ">RJCT<" in body else Answer.MADE
+    problem = json.loads(body) if body.startswith("{") else {}
+    if problem.get("code") == "restored":
+        return Answer.RESTORED
+    return {"same_id": Answer.AGAIN, "new_id": Answer.REFUSED}.get(problem.get("retry", ""), Answer.SURPRISE)
+
+
+class Shop(Background):
+    """Takes orders within the context. `finish` completes them, so that no hold stays open.
+
+    name: begins its ids, and seeds its prices. gateways: their ports.
+    told: the writes that were answered as they should be, in that order, with the time in nanoseconds.
+    surprises: all other final answers. _waiting: how many customers wait for `go_on`.
+    """
+
+    def __init__(self, name: str, place: Place, gateways: Sequence[int], token: str) -> None:
+        super().__init__(place, Schedule(math.inf, _WRITES_PER_S, clock=time.monotonic), _CUSTOMERS)
+        self._gateways, self._token = list(gateways), token
+        dice = random.Random(name)
+        self._orders = (order(f"{name}-{number}", dice.randint(100, 99_999)) for number in itertools.count(1))
+        self.told: list[tuple[Write, int]] = []
+        self.surprises: list[str] = []
+        self._waiting = 0
+        self._is_admitted = False
+        self._may_go_on: Future[None] = Future()
+
+    def wait_turned_away(self) -> bool:
+        """Wait until all customers were told that the ledger is restored. False if they were not."""
+        with self._progress:
+            return self._progress.wait_for(lambda: self._waiting == _CUSTOMERS, SILENCE_MAX_S)
+
+    def go_on(self, repeated: Sequence[Write]) -> None:
+        """Writes are admitted: send these again, then new ones. Raises LocalClusterError if one is not answered."""
+        self._is_admitted = True
+        for write in repeated:
+            give_up_at = time.monotonic() + SILENCE_MAX_S
+            while self._send(write) is Answer.AGAIN:
+                if time.monotonic() > give_up_at:
+                    raise LocalClusterError(f"{write.id} was sent again, and had no answer for {SILENCE_MAX_S:g} s")
+        self._may_go_on.set_result(None)
+
+    async def _pay(self, client: AsyncClient) -> None:
+        # A hold ends with the customer's next order, so some are open whenever a disaster strikes.
+        due: list[Write] = []
+        while due or not self._schedule.is_over():
+            new = [] if self._schedule.is_over() else list(next(self._orders))
+            for write in (*new[:-1], *due):
+                await self._see_through(self._write, client, write, await self._schedule.turn() or time.monotonic())
+            due = new[-1:]
+
+    async def _write(self, _: AsyncClient, write: Write) -> int:
+        answer = await asyncio.to_thread(self._send, write)
+        if answer is Answer.RESTORED:
+            with self._progress:
+                self._waiting += 1
+                self._progress.notify_all()
+            await asyncio.wrap_future(self._may_go_on)
+        if answer in (Answer.RESTORED, Answer.AGAIN):
+            self._schedule.skip_backlog()
+            raise OutcomeUnknown(f"{write.id} has no final answer yet")
+        if answer is not Answer.SURPRISE:
+            self.told.append((write, time.time_ns()))
+        return len(write.lines)
+
+    def _send(self, write: Write) -> Answer:
+        is_iso = write.path == ISO_PATH
+        headers = {
+            "Authorization": f"Bearer {self._token}",
+            "Content-Type": f"application/{'xml' if is_iso else 'json'}",
+        }
+        if write.method == "POST" and not is_iso:
+            headers["Idempotency-Key"] = write.id
+        for port in random.sample(self._gateways, len(self._gateways)):
+            status, body = fetch(port, write.path, headers, method=write.method, body=write.body)
+            if status != NO_REPLY:
+                break
+        answer, due = understand(status, body), Answer.REFUSED if write.is_refused else Answer.MADE
+        if answer is Answer.AGAIN:
+            time.sleep(_RETRY_AFTER_S)
+        elif answer is not due and (self._is_admitted or answer is not Answer.RESTORED):
+            self.surprises.append(f"{write.id} was not {due.value}: {status} {body[-200:]}")
+            return Answer.SURPRISE
+        return answer

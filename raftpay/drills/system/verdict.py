@@ -1,0 +1,122 @@
+"""The checks of the system drill: what the shop was told, against the ledger, the receiver and the export. Pure."""
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass
+from subprocess import CompletedProcess
+from typing import Final, NamedTuple
+
+from raftpay.drills.judge import ALL_THERE, Finding, Line, Tally, finding, too_many
+from raftpay.drills.system.orders import CURRENCY, SHOP, Write
+from raftpay.ledger import AccountRecord, TransferRecord
+from raftpay.payments.iso20022.values import END_TO_END_ID
+
+COMMANDS_MAX: Final = 4
+TAKEOVER_S_MAX: Final = 30.0
+
+
+class Booking(NamedTuple):
+    """A transfer in the books of the receiver, or in the export. held: the change of the pending balances."""
+
+    id: str
+    debit_account: str
+    credit_account: str
+    moved: int
+    held: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """All four parties in the shop's currency, once it has ended its holds. told, surprises: see `Shop`."""
+
+    told: Sequence[Write]
+    surprises: Sequence[str]
+    transfers: Sequence[TransferRecord]
+    accounts: Sequence[AccountRecord]
+    received: Sequence[Booking]
+    exported: Sequence[Booking]
+
+
+def name_of(record: TransferRecord) -> str:
+    """What the shop calls this transfer."""
+    return record.metadata.get(END_TO_END_ID, record.id)
+
+
+def lacking(told: Iterable[Write], transfers: Iterable[TransferRecord]) -> list[Line]:
+    """The acknowledged payments that a ledger with these transfers does not have."""
+    there = set(map(name_of, transfers))
+    return [line for write in told for line in write.lines if line.id not in there]
+
+
+def agreement(seen: Evidence) -> list[Finding]:
+    records, tally = {name_of(one): one for one in seen.transfers}, Tally()
+    for write in seen.told:
+        for line in write.lines:
+            found = records.get(line.id)
+            tally.enter(line if found is None else line._replace(id=found.id), found)
+            if write.moves:
+                tally.count(line)
+    sent = {line.id for write in seen.told for line in write.lines}
+    accounts = sorted({*tally.debits, *tally.credits, *(one.id for one in seen.accounts)})
+    altered = [*tally.altered, *(one.id for name, one in records.items() if name in sent and one.by != SHOP)]
+    refused = sum(write.is_refused for write in seen.told)
+    return [
+        finding("each answer to the application was right", seen.surprises, f"{refused:,} refusals among them"),
+        finding(ALL_THERE, tally.missing, f"{len(sent):,} transfers", "missing"),
+        finding("each says what was sent, and by whom", altered, "accounts, amounts and makers equal"),
+        finding("nothing is doubled, and nothing else paid", too_many(map(name_of, seen.transfers), sent), "each once"),
+        finding(
+            "application and ledger agree to the cent",
+            tally.unequal(accounts, seen.accounts),
+            f"{len(accounts):,} accounts",
+        ),
+        _agrees("receiver", seen.received, accounts, seen),
+        _agrees("export", seen.exported, accounts, seen),
+    ]
+
+
+def _agrees(party: str, bookings: Sequence[Booking], accounts: Sequence[str], seen: Evidence) -> Finding:
+    tally, held = Tally(), Counter[str]()
+    for one in bookings:
+        tally.count(Line(one.id, one.debit_account, one.credit_account, one.moved, CURRENCY))
+        held[one.debit_account] += one.held
+    booked, due = [one.id for one in bookings], {one.id for one in seen.transfers}
+    wrong = [
+        *(f"{name} is missing" for name in sorted(due.difference(booked))),
+        *(f"{name} is one too many" for name in too_many(booked, due)),
+        *tally.unequal(accounts, seen.accounts),
+        *(f"{name} has {amount} on hold" for name, amount in held.items() if amount),
+    ]
+    return finding(f"{party} and ledger agree to the cent", wrong, f"{len(booked):,} transfers, each once")
+
+
+def all_listed(lost: Sequence[Line], listed: Collection[str], where: str) -> Finding:
+    """A disaster that was meant to lose payments, and did not, has shown nothing."""
+    unlisted = [line.id for line in lost if line.id not in listed] if lost else ["nothing was lost"]
+    return finding("every loss is listed", unlisted, f"all {len(lost):,} {where}")
+
+
+def reconciled(lost: Sequence[Line], listed: Collection[str], transfers: Sequence[TransferRecord]) -> list[Finding]:
+    """listed: the ids that reconcile printed. transfers: the ledger after it, before the shop has repeated anything."""
+    names = {name_of(one) for one in transfers if one.id in listed or one.transaction_id in listed}
+    missing = sorted({line.id for line in lost}.difference(map(name_of, transfers)))
+    return [
+        all_listed(lost, names, "by reconcile"),
+        finding("reconcile brings every loss back", missing, f"{len(lost):,} transfers", "missing"),
+    ]
+
+
+def copy_refused(tried: Iterable[CompletedProcess[str]]) -> Finding:
+    """A command that failed for another reason has shown nothing."""
+    wrong = [done.args[0] for done in tried if not done.returncode or "test copy" not in done.stderr]
+    return finding("the copy sends and exports nothing", wrong, "relay and export refuse it")
+
+
+def few_commands(commands: Sequence[str]) -> Finding:
+    claim = f"at most {COMMANDS_MAX} commands lead to agreement"
+    return Finding(claim, len(commands) <= COMMANDS_MAX, f"{len(commands)}: {', '.join(commands)}")
+
+
+def taken_over(after_s: float) -> Finding:
+    claim = f"the other relay sends within {TAKEOVER_S_MAX:g} s"
+    return Finding(claim, after_s <= TAKEOVER_S_MAX, f"the receiver waited {after_s:.0f} s")

@@ -1,0 +1,98 @@
+"""The system drill as a whole, and those of its checks that look at running parts. `make drill-system` runs it all."""
+
+import json
+from contextlib import closing
+
+import pytest
+from click.testing import CliRunner
+
+from raftpay.drills.load import Place
+from raftpay.drills.report import Course
+from raftpay.drills.system import sites as sites_module
+from raftpay.drills.system.orders import order
+from raftpay.drills.system.receiver import Receiver, serving
+from raftpay.drills.system.rehearsal import Rehearsal, System, is_accepted
+from raftpay.drills.system.shop import Answer, Shop, understand
+from raftpay.drills.system.sites import Sites
+from raftpay.errors import LocalClusterError
+from raftpay_cli.root import root
+
+
+@pytest.mark.long
+def test_the_system_survives_a_lost_site_and_a_test_copy(tmp_path):
+    done = CliRunner().invoke(root, ["drill", "system", "site", "copy", "--seed=1", f"--out={tmp_path}", "--json"])
+
+    report = json.loads(done.stdout)
+    assert [one for one in report["findings"] if not one["is_good"]] == []
+    assert (done.exit_code, [one["kind"] for one in report["strikes"]]) == (0, ["site", "copy"])
+    assert report["lost"]["count"] > 0
+    assert "raftpay standby promote --accept-loss" in next(tmp_path.glob("*/commands.log")).read_text()
+
+
+@pytest.mark.long
+def test_a_site_that_never_started_fails_the_checks(tmp_path, monkeypatch):
+    monkeypatch.setitem(sites_module.wait_until.__kwdefaults__, "timeout_s", 0)
+    with closing(Sites(tmp_path, webhook_url="", secret="")) as sites:
+        site = sites.other = sites.live
+        site.start("relay", "missing.toml")
+        site.init("--cluster=drill")
+        now = Rehearsal(System(sites, Receiver(), Course("system", "")), Shop("a", Place([]), [], ""), 1)
+
+        now.notice(site, "no_quorum")
+        now.notice(site, "ledger_closed")
+        now.check_calm()
+        site.programs["relay"].wait()
+
+        assert [one.is_good for one in now.findings] == [True, False, False]
+        assert "`raftpay relay` at east" in sites.died()
+        with pytest.raises(LocalClusterError, match="exited with 2"):
+            site.run("standby promote")
+
+
+def test_a_refused_token_surprises_the_shop_and_an_unsigned_webhook_is_refused():
+    with serving(Receiver()) as url:
+        port = int(url.rpartition(":")[2].strip("/"))
+        shop = Shop("a", Place([]), [port], "token")
+
+        shop.go_on(list(order("a-1", 101))[-1:])
+
+        assert shop.surprises == ["a-1-capture was not made: 401 "]
+        assert not is_accepted(port, "token")
+
+
+@pytest.mark.parametrize(
+    ("status", "body", "answer"),
+    [
+        (201, "{}", Answer.MADE),
+        (200, "<TxSts>RJCT</TxSts>", Answer.REFUSED),
+        (202, "<TxSts>PDNG</TxSts>", Answer.AGAIN),
+        (0, "ConnectionResetError()", Answer.AGAIN),
+        (504, '{"retry": "same_id"}', Answer.AGAIN),
+        (409, '{"retry": "new_id"}', Answer.REFUSED),
+        (409, '{"retry": "never", "code": "restored"}', Answer.RESTORED),
+        (422, '{"retry": "look_first"}', Answer.SURPRISE),
+    ],
+)
+def test_the_shop_follows_the_advice_of_a_reply(status, body, answer):
+    assert understand(status, body) is answer
+
+
+def test_the_receiver_books_a_reconciled_payment_twice_unless_it_is_told_to_rewind():
+    transfer = {
+        "id": "t",
+        "debit_account": "a",
+        "credit_account": "b",
+        "amount": "5",
+        "currency": "EUR",
+        "target_id": "",
+    }
+    lost = {"cursor": "0-2", "sequence": 2, "kind": "transfer.made", "transfer": transfer}
+    rewound, again = {"cursor": "1-r", "sequence": 1, "kind": "ledger.rewound"}, lost | {"cursor": "1-2"}
+    told, untold = Receiver(), Receiver()
+
+    for event in (lost, lost, rewound, again, rewound):
+        told.handle(event)
+    for event in (lost, again):
+        untold.handle(event)
+
+    assert (len(told.bookings), len(untold.bookings)) == (1, 2)
