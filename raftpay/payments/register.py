@@ -27,7 +27,6 @@ A ledger accepts an id only once, so if two commands start different versions at
 notices.
 """
 
-import datetime
 import unicodedata
 from array import array
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
@@ -42,6 +41,7 @@ from raftpay.ledger import REFERENCE_LENGTH_MAX, Account, Transfer, TransferFlag
 from raftpay.payments.identity import Fingerprint, Original
 from raftpay.payments.ids import digest
 from raftpay.payments.sketch import Sketch
+from raftpay.times import utc_text
 
 FILES: Final = "raftpay:files"
 RUNS: Final = "raftpay:runs"
@@ -160,7 +160,7 @@ def recorded_name(run_name: str) -> str:
 
 def moment(time_ns: int) -> str:
     """Ledger time as UTC, to the second."""
-    return f"{datetime.datetime.fromtimestamp(time_ns // 1_000_000_000, tz=datetime.UTC):%Y-%m-%d %H:%M:%S}Z"
+    return f"{utc_text(time_ns)}Z"
 
 
 def run_of(history: str, number: int, begun: TransferRecord, later: Sequence[TransferRecord | None] = ()) -> Run:

@@ -17,7 +17,7 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, ConfigError, OutcomeUnknown, Rejected
 from raftpay.ledger import TransferFlag
-from raftpay.money.units import Units
+from raftpay.money.units import FIXED, Units
 from raftpay.payments.crew import TROUBLE_TOLD_EVERY_S, Crew, CrewOptions, Ending
 from raftpay.payments.formats import source_of
 from raftpay.payments.formats.source import Source
@@ -199,6 +199,12 @@ class PayRun:
         """
         if (units := await try_units(self._options)) is not None:
             self._options, self._knows_units = self._options.with_units(units), True
+            for code, places in self._options.exponents.items():
+                if places and code not in units and code not in FIXED:
+                    self._on_notice(
+                        f"{code} has {places} decimals in this file only; other commands count it in minor units. "
+                        f"To record them for all: raftpay unit set {code} {places}"
+                    )
         with copy_of(self._options) as copy:
             source = source_of(copy, self._options)
             self.summary.understood = source.understood

@@ -69,7 +69,7 @@ def test_five_is_the_same_amount_everywhere_and_a_contradiction_is_refused(web):
 def test_a_unit_counts_in_whole_numbers_until_its_decimals_are_recorded(web, monkeypatch):
     monkeypatch.setattr(units, "_AGE_S_MAX", 0)
     firm, ann = five("MILES", "--own-currency")
-    run("pay", "MILES.csv", "--exponent", "MILES=2")
+    assert "unit set MILES 2" in raftpay("pay", "MILES.csv", "--exponent", "MILES=2").stderr
     run("transfer", firm, ann, "7")
     assert [web.get(f"/v1/accounts/{ann}")[name] for name in ("balance", "decimals")] == ["507", 0]
 
