@@ -47,10 +47,10 @@ FLOORS = {
     "raftpay": 8,
     "gateway": 8,
     "relay": 8,
-    "local": 10,
-    "drills": 11,
-    "raftpay_cli": 12,
-    "pytest_plugin": 12,
+    "local": 9,
+    "drills": 10,
+    "raftpay_cli": 11,
+    "pytest_plugin": 11,
 }
 # Rooms of one floor do not import each other, with these doors as the exceptions.
 SIDE_DOORS = {
