@@ -70,7 +70,7 @@ OWNED_LIBRARIES = {
     "click": {"raftpay_cli"},
     "pytest": {"pytest_plugin"},
     "rich": {"raftpay_cli"},
-    "cryptography": {"ops", "recovery"},
+    "cryptography": {"ops", "recovery", "relay"},
     "pyrage": {"recovery"},
     "backports": {"zstd"},
     "obstore": {"recovery"},

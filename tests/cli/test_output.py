@@ -50,6 +50,8 @@ QUESTIONS = {
     ("backup", "verify"),
     ("reconcile",),
     ("standby", "status"),
+    ("relay", "status"),
+    ("relay", "test"),
     ("drill", "list"),
     ("bench", "compare"),
     ("local", "list"),
@@ -62,7 +64,7 @@ QUESTIONS = {
 }
 # These last; how they end is tried in test_up.py, test_demo.py and tests/drills.
 DRILLS = {("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site")}
-LASTING = {("node", "run"), ("demo",), ("serve",), ("relay",), *DRILLS}
+LASTING = {("node", "run"), ("demo",), ("serve",), ("relay", "run"), *DRILLS}
 # A lost token would be lost for ever, so it is printed first; `access remove` needs TLS and is tried in test_access.py.
 ACCESS = {("access", "add"), ("access", "remove")}
 # Made by the function that makes `account freeze`, `local kill` and `standby promote`, with another verb.
@@ -77,6 +79,8 @@ ALIKE = {
     ("local", "slow"),
     ("local", "stop"),
     ("standby", "switch"),
+    # These need a relay, and are tried in tests/relay.
+    *(("relay", verb) for verb in ("skip", "replay", "resume", "forget")),
 }
 # In this order, on a cluster of their own.
 CHANGES = [
