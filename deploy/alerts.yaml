@@ -1,4 +1,5 @@
-# Alert rules for Prometheus (docs/guides/metrics.md). Scrape each cluster as one job whose name begins with "raftpay".
+# Alert rules for Prometheus (docs/guides/metrics.md), made from raftpay/health/conditions.py by `make reference`.
+# Scrape the nodes of each cluster as one job whose name begins with "raftpay".
 # Each runbook_url is a path in the repository: set the external label raftpay_docs to the URL of your copy, with a
 # final slash. critical: payments have stopped, or a disaster would lose some. warning: act before the next failure.
 groups:
@@ -6,129 +7,239 @@ groups:
     rules:
       - alert: RaftpayNoLeader
         expr: >-
-          max by (job) (raftpay_is_leader * (raftpay_sample_age_seconds < bool 10)) == 0
-          or max by (job) (up{job=~"raftpay.*"}) == 0
+          max by (job) (raftpay_is_leader * (raftpay_sample_age_seconds < bool 10)) == 0 or max by (job)
+          (up{job=~"raftpay.*", job!~".*(gateway|relay).*"} or up{app="raftpay"}) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} has no leader, so payments have stopped"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#no-leader"
+          summary: "{{ $labels.job }}: no node leads"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#no_quorum"
       - alert: RaftpayRefusesPayments
-        expr: raftpay_is_refusing == 1
+        expr: >-
+          raftpay_is_refusing == 1
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "The leader {{ $labels.instance }} takes no payments; `raftpay status` says why"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#payments-have-stopped"
-      - alert: RaftpayBackupStalled
-        expr: max by (job) (raftpay_backup_behind_seconds) > 30
+          summary: "{{ $labels.job }}: {{ $labels.instance }} takes no payments"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#payments_refused"
+      - alert: RaftpayLedgerClosed
+        expr: >-
+          max by (job) (raftpay_condition{condition="ledger_closed"} == 1)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: this ledger is closed for good"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#ledger_closed"
+      - alert: RaftpayLedgerUnopened
+        expr: >-
+          max by (job) (raftpay_condition{condition="ledger_unopened"} == 1)
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "The backup of {{ $labels.job }} is {{ $value | humanizeDuration }} behind"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#backup-stalled"
+          summary: "{{ $labels.job }}: the restored ledger has not been opened"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#ledger_unopened"
+      - alert: RaftpayWritesNotAdmitted
+        expr: >-
+          max by (job) (raftpay_condition{condition="writes_not_admitted"} == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: writes have not been admitted since the recovery"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#writes_not_admitted"
+      - alert: RaftpaySeveralLedgers
+        expr: >-
+          count by (job) (count by (job, bootstrap_id) (raftpay_ledger_info)) > 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: there are several ledgers under this name"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#several_ledgers"
+      - alert: RaftpayNoTargets
+        expr: >-
+          (max by (job) (last_over_time(raftpay_info[1d])) unless on (job) (raftpay_info or (up{job=~"raftpay.*",
+          job!~".*(gateway|relay).*"} or up{app="raftpay"}))) or on () absent(raftpay_info or (up{job=~"raftpay.*",
+          job!~".*(gateway|relay).*"} or up{app="raftpay"}))
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus finds no node of {{ or $labels.job \"raftpay\" }}"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#unobserved"
+      - alert: RaftpayBackupStalled
+        expr: >-
+          (min by (job) (raftpay_backup_behind_seconds unless raftpay_is_ready == 0) or min by (job)
+          (raftpay_backup_behind_seconds)) > 30 or max by (job) (raftpay_backup_is_damaged == 1 or raftpay_has_backup ==
+          0 and on (job) raftpay_has_backup == 1 and raftpay_is_leader == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: the backup is not up to date"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#backup_stalled"
       - alert: RaftpayNodeDown
-        expr: up{job=~"raftpay.*"} == 0 or raftpay_sample_age_seconds > 10
+        expr: >-
+          (up{job=~"raftpay.*", job!~".*(gateway|relay).*"} or up{app="raftpay"}) == 0 or raftpay_sample_age_seconds >
+          10
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is down or hangs"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#node-down"
+          summary: "{{ $labels.job }}: {{ $labels.instance }} is down"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#node_down"
+      - alert: RaftpayCannotBackUp
+        expr: >-
+          raftpay_condition{condition="cannot_back_up"} == 1 or raftpay_has_backup == 0 and on (job) raftpay_has_backup
+          == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} cannot back up"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#cannot_back_up"
+      - alert: RaftpayStandbyOrphaned
+        expr: >-
+          max by (job) (raftpay_condition{condition="standby_orphaned"} == 1)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: this standby follows a ledger that was replaced"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#standby_orphaned"
+      - alert: RaftpayStandbyStalled
+        expr: >-
+          max by (job) (raftpay_condition{condition="standby_stalled"} == 1)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: this standby is stalled"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#standby_stalled"
+      - alert: RaftpayStandbyUnusable
+        expr: >-
+          max by (job) (raftpay_condition{condition="standby_unusable"} == 1)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: clients could not use this standby"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#standby_unusable"
+      - alert: RaftpayDamage
+        expr: >-
+          raftpay_damaged > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} has damaged files"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#damage"
+      - alert: RaftpayStarvedCpu
+        expr: >-
+          quantile_over_time(0.5, raftpay_stalled_ratio[1m]) > 0.25
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} is starved of processor time"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#starved_cpu"
       - alert: RaftpayPeerDisconnected
-        expr: raftpay_peer_is_connected == 0
+        expr: >-
+          raftpay_peer_is_connected == 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $labels.peer }}"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#slow-link"
-      - alert: RaftpayNotReady
-        expr: raftpay_is_ready == 0
-        for: 10m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} does not vote, lags, or has no working leader"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#lagging"
-      - alert: RaftpayLeaderChanges
-        expr: max by (job) (increase(raftpay_leader_changes_total[15m])) > 4
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.job }} keeps changing its leader"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#leader-changes"
-      - alert: RaftpaySlowDisk
-        expr: >-
-          quantile_over_time(0.5, raftpay_fsync_seconds[1m]) > 0.015
-          > on (job) group_left 5 * min by (job) (quantile_over_time(0.5, raftpay_fsync_seconds[1m]))
-          or quantile_over_time(0.5, raftpay_fsync_max_seconds[1m]) > 0.5
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "An fsync takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#slow-disk"
-      - alert: RaftpayStarvedCpu
-        expr: quantile_over_time(0.5, raftpay_stalled_ratio[1m]) > 0.25
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} waits for a processor {{ $value | humanizePercentage }} of the time"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#starved-cpu"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#cut_off"
       - alert: RaftpaySlowLink
         expr: >-
-          quantile_over_time(0.5, raftpay_peer_round_trip_min_seconds[1m])
-          > 2 * raftpay_peer_round_trip_usual_seconds + 0.01
+          quantile_over_time(0.5, raftpay_peer_round_trip_min_seconds[1m]) > 2 * raftpay_peer_round_trip_usual_seconds +
+          0.01
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "A round trip from {{ $labels.instance }} to {{ $labels.peer }} now takes {{ $value | humanizeDuration }}"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#slow-link"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#slow_link"
       - alert: RaftpayLossyLink
-        expr: rate(raftpay_peer_retransmits_total[2m]) > 1
+        expr: >-
+          rate(raftpay_peer_retransmits_total[2m]) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Packets from {{ $labels.instance }} to {{ $labels.peer }} are lost"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#slow-link"
+          summary: "{{ $labels.job }}: {{ $labels.instance }} has a link that loses packets"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#lossy_link"
+      - alert: RaftpaySlowDisk
+        expr: >-
+          quantile_over_time(0.5, raftpay_fsync_seconds[1m]) > 0.015 > on (job) group_left 5 * min by (job)
+          (quantile_over_time(0.5, raftpay_fsync_seconds[1m])) or quantile_over_time(0.5, raftpay_fsync_max_seconds[1m])
+          > 0.5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "An fsync takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#slow_disk"
       - alert: RaftpayDiskFilling
         expr: >-
-          raftpay_disk_free_bytes < 0.1 * raftpay_disk_bytes
-          or predict_linear(raftpay_disk_free_bytes[1h], 6 * 3600) < 0 and raftpay_uptime_seconds > 1800
+          raftpay_disk_free_bytes < 0.1 * raftpay_disk_bytes or predict_linear(raftpay_disk_free_bytes[1h], 6 * 3600) <
+          0 and raftpay_uptime_seconds > 1800
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The data volume of {{ $labels.instance }} is nearly full, or will be within six hours"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#filling"
+          summary: "{{ $labels.job }}: the disk of {{ $labels.instance }} is filling up"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#disk_filling"
       - alert: RaftpayMemoryFilling
-        expr: raftpay_memory_free_bytes < 0.2 * raftpay_memory_bytes
+        expr: >-
+          raftpay_memory_free_bytes < 0.2 * raftpay_memory_bytes
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is running out of memory"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#filling"
+          summary: "{{ $labels.job }}: {{ $labels.instance }} is running out of memory"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#memory_filling"
       - alert: RaftpayClockOff
-        expr: abs(raftpay_clock_offset_seconds) > 5
+        expr: >-
+          abs(raftpay_clock_offset_seconds) > 5 or abs(raftpay_clock_offset_seconds - on (job) group_left quantile by
+          (job) (0.5, raftpay_clock_offset_seconds)) > 1
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#clock"
-      - alert: RaftpayDamage
-        expr: raftpay_damaged > 0
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#clock"
+      - alert: RaftpayNotReady
+        expr: >-
+          raftpay_is_ready == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not vote, lags, or has no working leader"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#lagging"
+      - alert: RaftpayLeaderChanges
+        expr: >-
+          max by (job) (increase(raftpay_leader_changes_total[15m])) > 4
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the leader keeps changing"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#leader_changes"
+      - alert: RaftpaySlowPayments
+        expr: >-
+          max by (job) (quantile_over_time(0.5, raftpay_commit_seconds[2m])) > 5 * max by (job) (quantile_over_time(0.5,
+          raftpay_commit_seconds[6h])) + 0.02 unless sum by (job) (rate(raftpay_events_total[2m])) > 1.5 *
+          avg_over_time(sum by (job) (rate(raftpay_events_total[2m]))[6h:2m])
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has damaged files that are not repaired"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#damage"
-      - alert: RaftpayCertificateExpiring
-        expr: raftpay_certificate_left_seconds < 30 * 86400
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#certificate"
+          summary: "{{ $labels.job }}: payments are slow"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#slow_payments"
       - alert: RaftpayRequestsRefused
-        expr: sum by (job, code) (rate(raftpay_refused_total{code!="not_leader"}[2m])) > 1
+        expr: >-
+          sum by (job, code) (rate(raftpay_refused_total{code!="not_leader"}[2m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} refuses requests as {{ $labels.code }}"
-          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/runbook.md#refusals"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#unusual_refusals"
+      - alert: RaftpayCertificateExpiring
+        expr: >-
+          raftpay_certificate_left_seconds < 2592000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#certificate_expiring"
+      - alert: RaftpayClientCertificateExpiring
+        expr: >-
+          max by (job) (raftpay_condition{condition="client_certificate_expiring"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the certificate of an operator or a program expires soon"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#client_certificate_expiring"

@@ -12,11 +12,16 @@ from urllib.parse import urlencode
 import pytest
 import yaml
 
+from raftpay.health.conditions import CONDITIONS
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
 from raftpay.local.sickness import Sickness
+from raftpay.node.metrics import of_status
 from tests.conftest import QUICK
+from tests.health.story import Story
+from tests.health.test_judge import REPORTED
 from tests.node.test_health_port import get
+from tests.reference import conditions
 from tests.test_docs import anchors
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -47,12 +52,35 @@ SYMPTOMS = {
     "RequestsRefused": ("raftpay_refused_total", "5", "0+500"),
 }
 BESIDES = {
+    "raftpay_info": "1",
     "raftpay_peer_round_trip_usual_seconds": "0.05",
     "raftpay_disk_bytes": "1000000",
     "raftpay_memory_bytes": "1000",
     "raftpay_uptime_seconds": "5000",
     "raftpay_sample_age_seconds": "0.5",
 }
+GONE = "1x5 stale"
+# The alerts that fire, and the series of a cluster.
+SITUATIONS = [
+    ("NoTargets", {}),
+    ("NoTargets", {"raftpay_info{job='raftpay'}": GONE, "raftpay_info{job='raftpay-standby'}": "1x20"}),
+    ("NoLeader NodeDown", {"raftpay_info{job='raftpay'}": GONE, "up{job='raftpay'}": "0x20"}),
+    ("NoLeader NodeDown", {"up{job='kubernetes-pods', app='raftpay'}": "0x20", "up{job='kubernetes-pods'}": "1x20"}),
+]
+# The same, while a node is scraped.
+BEHIND = {"raftpay_backup_behind_seconds{instance='a'}": "90x20", "raftpay_backup_behind_seconds{instance='b'}": "1x20"}
+SLOWER = {"raftpay_commit_seconds": "0.002x12 0.2x8"}
+SCRAPED = [
+    ("", BEHIND),
+    ("BackupStalled NotReady", BEHIND | {"raftpay_is_ready{instance='b'}": "0x20"}),
+    (
+        "BackupStalled CannotBackUp",
+        {"raftpay_has_backup": "0x20", "raftpay_is_leader": "1x20", "raftpay_has_backup{instance='b'}": "1x20"},
+    ),
+    ("ClockOff", {f"raftpay_clock_offset_seconds{{instance='{at}'}}": f"{s}x20" for at, s in enumerate((0, 3, 3))}),
+    ("SlowPayments", SLOWER | {"raftpay_events_total": "0+600x20"}),
+    ("", SLOWER | {"raftpay_events_total": "0+600x12 100000+100000x8"}),
+]
 
 
 def program(name: str) -> str:
@@ -64,33 +92,49 @@ def promtool(*words: str | Path, given: str = "") -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+def series_with(sick):
+    values = BESIDES | {metric: well for metric, well, _ in SYMPTOMS.values()}
+    values |= {metric: bad for name, (metric, _, bad) in SYMPTOMS.items() if name == sick}
+    series = {f'{metric}{{job="raftpay", instance="a"}}': f"{value}x20" for metric, value in values.items()}
+    return series | {'raftpay_fsync_seconds{job="raftpay", instance="b"}': "0.001x20"}
+
+
+def series_of(story):
+    """What its nodes export of their statuses."""
+    series = {}
+    for node in story.nodes:
+        for sample in (sample for family in of_status(node.status, is_ready=True) for sample in family.samples):
+            labels = "".join(f", {name}={value!r}" for name, value in sample.labels.items())
+            series[f"{sample.name}{{job='raftpay', instance='{node.name}'{labels}}}"] = f"{sample.value:.0f}x20"
+    return series
+
+
 def test_promtool_accepts_the_rules_and_each_fires_for_its_symptom_only(tmp_path: Path) -> None:
-    def case(sick: str) -> dict:
-        values = BESIDES | {metric: well for metric, well, _ in SYMPTOMS.values()}
-        values |= {metric: bad for name, (metric, _, bad) in SYMPTOMS.items() if name == sick}
-        series = {f'{metric}{{job="raftpay", instance="a"}}': value for metric, value in values.items()}
-        series['raftpay_fsync_seconds{job="raftpay", instance="b"}'] = "0.001"
-        expected = {f"Raftpay{sick}", *(["RaftpayNoLeader"] if sick == "NodeDown" else [])} & RULES.keys()
+    reported = [(CONDITIONS[name].alert.name if name else "", series_of(make(Story()))) for name, _, make in REPORTED]
+    cases = [(sick.replace("NodeDown", "NodeDown NoLeader"), series_with(sick)) for sick in ["", *SYMPTOMS]]
+    cases += SITUATIONS + [(names, series | {"raftpay_info": "1x20"}) for names, series in SCRAPED + reported]
+    tests = []
+    for number, (names, series) in enumerate(cases):
         firing = {
-            "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+            "expr": f'count by (alertname) (ALERTS{{alertstate="firing", case!="{number}"}}) > bool 0',
             "eval_time": "20m",
-            "exp_samples": [{"labels": f'{{alertname="{name}"}}', "value": 1} for name in expected],
+            "exp_samples": [{"labels": f'{{alertname="Raftpay{name}"}}', "value": 1} for name in names.split()],
         }
-        given = [{"series": name, "values": f"{value}x20"} for name, value in series.items()]
-        return {"interval": "1m", "input_series": given, "promql_expr_test": [firing]}
+        given = [{"series": name, "values": values} for name, values in series.items()]
+        tests.append({"interval": "1m", "input_series": given, "promql_expr_test": [firing]})
+    (tmp_path / "cases.json").write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": tests}))
 
-    cases = tmp_path / "cases.json"
-    cases.write_text(json.dumps({"rule_files": [str(ALERTS)], "tests": [case(sick) for sick in ["", *SYMPTOMS]]}))
-
-    assert {f"Raftpay{name}" for name in SYMPTOMS} == RULES.keys()
+    assert {f"Raftpay{name}" for names, _ in cases for name in names.split()} == RULES.keys()
     promtool("check", "rules", ALERTS)
-    promtool("test", "rules", cases)
+    promtool("test", "rules", tmp_path / "cases.json")
 
 
-def test_each_alert_links_to_a_line_of_the_runbook() -> None:
+def test_the_alerts_are_those_of_the_table_and_each_links_to_its_line() -> None:
+    page = "docs/reference/conditions.md"
     links = {rule["annotations"]["runbook_url"].partition("}}")[2] for rule in RULES.values()}
 
-    assert links <= {f"docs/runbook.md#{anchor}" for anchor in anchors(ROOT / "docs/runbook.md")}
+    assert ALERTS.read_text() == conditions.alerts(), "run `make reference`"
+    assert links <= {f"{page}#{anchor}" for anchor in anchors(ROOT / page)}
 
 
 @pytest.fixture(scope="module")
@@ -144,8 +188,8 @@ def test_rules_and_board_name_only_metrics_that_exist_and_prometheus_accepts_the
     promtool("check", "metrics", given=text)
     assert set(re.findall(r"raftpay_\w+", " ".join(expressions))) <= exported
     filled = [each.replace("$job", "raftpay").replace("$__rate_interval", "1m") for each in QUERIES]
-    # Without payments, backup or certificates a few panels stay empty.
-    empty = r"declined|refused|backup|certificate"
+    # Without backup or certificates a few panels stay empty.
+    empty = r"backup|certificate"
     for expression in filled:
         query(expression)
         if not re.search(empty, expression):

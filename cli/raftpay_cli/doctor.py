@@ -156,7 +156,7 @@ def _shown(diagnosis: Diagnosis, nodes: Sequence[Observed], *, is_explained: boo
         diagnosis.summary, style="bold red" if diagnosis.findings else "yellow" if diagnosis.pending else "green"
     )
     for finding in diagnosis.findings:
-        yield Text.assemble("\n", (finding.title, "bold"), f" [{finding.cause}]")
+        yield Text.assemble("\n", (finding.title, "bold"), f" [{finding.condition}]")
         rows = [("when", when(finding, diagnosis.time_s))] if finding.since_s is not None else []
         rows += [("evidence", finding.evidence), ("effect", finding.effect), ("what to do", finding.advice)]
         if is_explained:

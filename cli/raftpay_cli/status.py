@@ -16,10 +16,10 @@ from raftpay.client import NodeStatus
 from raftpay.drills.history import FOLDER_NAME, PastDrill, history
 from raftpay.errors import ConfigError
 from raftpay.health import backup_problem
+from raftpay.health.conditions import CONDITIONS
 from raftpay.health.findings import Finding
 from raftpay.health.judge import judge
 from raftpay.health.observed import Observed
-from raftpay.health.upkeep import EXPIRY_WARNING_S
 from raftpay.ops.doctor import observe
 from raftpay.ops.members import ClusterView, SeenNode
 from raftpay_cli.command import Command, pass_settings
@@ -43,7 +43,7 @@ def status(settings: Settings, watch: bool) -> int:
     The members are those named by the nodes, whatever the cluster file says. Exits with 3 if there is no leader, an
     open ledger cannot take payments, or another cluster has taken over; with 1 if the backup has been stalled for 30
     seconds or is damaged; otherwise with 0, even if a minority of the nodes is down, or the ledger is yet to be opened.
-    It also names the findings of `raftpay doctor`; they do not change the exit code.
+    It prints all findings of `raftpay doctor`, which exits with 1 on any of them.
     """
     if watch:
         if settings.is_json:
@@ -52,28 +52,15 @@ def status(settings: Settings, watch: bool) -> int:
     view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
     findings = _findings(observe(view, settings.certificate()))
     value = {**_value(settings, view), "findings": msgspec.to_builtins(findings)}
-    emit(value, is_json=settings.is_json, table=lambda: _with_findings(settings, view, findings))
-    if view.leader is None or view.leader.refusal or view.leader.epoch.is_ended:
-        return ExitCode.NODE_FAILED
-    return ExitCode.REFUSED if _backup_problem(view) else ExitCode.OK
+    emit(value, is_json=settings.is_json, table=lambda: tables(settings, view, findings))
+    # Also if it is only we who cannot see a leader.
+    names = ["no_quorum"] if view.leader is None else [finding.condition for finding in findings]
+    return max((CONDITIONS[name].exit_code for name in names), default=ExitCode.OK)
 
 
 def _findings(nodes: list[Observed]) -> list[Finding]:
     """This is a picture of the moment: a node that is down is a finding, however briefly."""
     return judge(nodes, time.time(), patience_s=0).findings
-
-
-def _with_findings(settings: Settings, view: ClusterView, findings: list[Finding]) -> Iterator[Table | Text]:
-    yield from tables(settings, view)
-    for finding in findings:
-        yield Text(f"Finding: {finding.title} [{finding.cause}]", style="yellow")
-    if findings:
-        yield Text("For the evidence and what to do: raftpay doctor", style="dim")
-
-
-def _backup_problem(view: ClusterView) -> str:
-    nodes = [node.status for node in view.nodes if node.status is not None]
-    return "" if view.leader is None else backup_problem(view.leader, nodes)
 
 
 def _watch(settings: Settings) -> None:
@@ -84,7 +71,7 @@ def _watch(settings: Settings) -> None:
             while problem_with(sys.stdout) is None:
                 view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
                 nodes = observe(view, settings.certificate(), nodes)
-                parts = _with_findings(settings, view, _findings(nodes))
+                parts = tables(settings, view, _findings(nodes))
                 screen.clear()
                 emit(None, is_json=False, table=lambda: parts)  # noqa: B023 - called at once
                 time.sleep(WATCH_INTERVAL_S)
@@ -103,10 +90,11 @@ def _value(settings: Settings, view: ClusterView) -> dict[str, Any]:  # Any: wha
             nodes.append({"is_up": True, **place, "lag": _lag(node.status, view), **told})
     with suppress(ConfigError):
         last = _last_restore(settings, view)
+    statuses = [node.status for node in view.nodes if node.status is not None]
     return {
         "leader": None if view.leader is None else view.leader.name,
         "refusal": "" if view.leader is None else view.leader.refusal,
-        "backup_problem": _backup_problem(view),
+        "backup_problem": "" if view.leader is None else backup_problem(view.leader, statuses),
         "last_restore_drill": None if last is None else last.began_at,
         "nodes": nodes,
     }
@@ -119,7 +107,7 @@ def _lag(status: NodeStatus, view: ClusterView) -> int:
     return max(0, committed - status.applied_index)
 
 
-def tables(settings: Settings, view: ClusterView) -> Iterator[Table | Text]:
+def tables(settings: Settings, view: ClusterView, findings: list[Finding]) -> Iterator[Table | Text]:
     yield _headline(settings, view)
     # More does not fit into 80 columns; the JSON has the rest.
     numbers = ["term", "commit", "applied", "lag", "transfers", "uptime"]
@@ -134,6 +122,10 @@ def tables(settings: Settings, view: ClusterView) -> Iterator[Table | Text]:
         shown.add_row(node.name, node.address, word(_role(node, found)), *numbers, duration(found.uptime_s))
     yield shown
     yield from _remarks(settings, view)
+    for finding in findings:
+        style = "bold red" if finding.is_critical else "yellow"
+        yield Text(f"Finding: {finding.title} [{finding.condition}]", style=style)
+        yield Text(f"  {finding.evidence} {finding.advice}")
 
 
 def _role(node: SeenNode, found: NodeStatus) -> str:
@@ -143,31 +135,17 @@ def _role(node: SeenNode, found: NodeStatus) -> str:
 
 
 def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
-    if len(view.ledgers) > 1:
-        yield Text(
-            f"There are {len(view.ledgers)} ledgers under this name, bootstrapped separately: "
-            f"{'; '.join(map(', '.join, view.ledgers))}. Keep all data directories until you know which one is right.",
-            style="bold red",
-        )
-    if view.leader is not None and not view.leader.epoch.is_open:
-        yield _closed(view.leader)
-    yield from _wrong_clocks(view)
-    if step := _next_step(view):
-        yield Text(step, style="bold red")
-    if stalled := _backup_problem(view):
-        yield Text(f"Backup: {stalled}", style="bold red")
+    """What is worth knowing, and no finding."""
+    if view.leader is not None and (following := view.leader.following) is not None and not following.problem:
+        age = f", {duration(time.time() - following.time / 1e9)} behind" if following.time else ""
+        yield Text(f"This standby follows {following.source}{age}. It takes no payments")
+    if view.leader is not None and view.leader.epoch.is_copy and not view.leader.epoch.is_open:
+        yield Text(f"This copy is as of {moment(view.leader.epoch.time)}. It takes payments after `raftpay open`")
     for node in view.nodes:
-        if node.status is None:
-            yield Text(f"{node.name}: {node.problem}", style="dim")
-            continue
-        if node.status.waits_for:
+        if node.status is not None and node.status.waits_for:
             yield Text(f"{node.name} waits: {node.status.waits_for}", style="yellow")
-        if (expires_s := node.status.certificate_expires_s) is not None:
-            yield from _old_certificate(node.name, expires_s - time.time())
-        if (shipping := node.status.shipping) is not None and shipping.problem and shipping.problem not in stalled:
+        if node.status is not None and (shipping := node.status.shipping) and shipping.problem and not shipping.failure:
             yield Text(f"{node.name}, backup: {shipping.problem}", style="yellow")
-        for damaged in node.status.scrub.damaged:
-            yield Text(f"{node.name}: damage on its disk, not repaired yet: {damaged}", style="bold red")
     slow = [node.name for node in view.nodes if node.status is not None and not node.status.is_compiled]
     if slow:
         told = (
@@ -182,42 +160,6 @@ def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
         yield Text(f"Not in {settings.config_path()}: {', '.join(sorted(missing))}. Add its section there", style="dim")
     if gone := in_file - members:
         yield Text(f"In {settings.config_path()}, but not a member: {', '.join(sorted(gone))}", style="dim")
-
-
-def _next_step(view: ClusterView) -> str:
-    """What to do about a cluster that takes no payments; "" if it does, or the nodes say it themselves."""
-    if view.leader is not None:
-        return view.leader.refusal and f"{view.leader.name} takes no payments: {view.leader.refusal}"
-    members = [node for node in view.nodes if node.is_member]
-    up = [node for node in members if node.status is not None]
-    voting = [node for node in up if node.status is not None and node.status.members_index and node.status.is_voter]
-    if (up and not voting) or not all(node.is_down for node in members if node not in up):
-        return ""
-    if 2 * len(voting) > len(members):
-        return (
-            "A majority is up, so an election should end within seconds: run `raftpay status` again. If it does not, "
-            "the nodes cannot reach each other's peer ports, and their logs say why"
-        )
-    lost = (
-        "If most disks are lost for good, stop all nodes, then use `raftpay recover plan` on the surviving disks, or "
-        "`raftpay restore` from the backup"
-    )
-    if down := [node.name for node in members if node.is_down]:
-        return f"Start {', '.join(down)} again, with their own disks: `raftpay node run --name {down[0]}`. {lost}"
-    return f"Too few nodes have their data: start the others with their own disks. {lost}"
-
-
-def _closed(leader: NodeStatus) -> Text:
-    if leader.epoch.is_ended:
-        return Text("This ledger is closed for good: another cluster has taken over", style="bold red")
-    if (following := leader.following) is not None:
-        if following.problem:
-            return Text(f"This standby does not follow {following.source}: {following.problem}", style="bold red")
-        age = f", {duration(time.time() - following.time / 1e9)} behind" if following.time else ""
-        return Text(f"This standby follows {following.source}{age}. It takes no payments")
-    at = moment(leader.epoch.time)
-    told = f"The ledger was restored as of {at}. It answers queries, and takes payments after `raftpay open`"
-    return Text(told, style="bold yellow")
 
 
 def _last_restore(settings: Settings, view: ClusterView) -> PastDrill | None:
@@ -254,28 +196,12 @@ def _old_drill(settings: Settings, view: ClusterView) -> Iterator[Text]:
         yield Text(told, style="yellow")
 
 
-def _old_certificate(name: str, left_s: float) -> Iterator[Text]:
-    if left_s < EXPIRY_WARNING_S:
-        when = f"expires in {duration(left_s)}" if left_s > 0 else "has expired: no node will connect to it again"
-        told = f"{name}: its certificate, or the CA's, {when}. `raftpay cert show` tells which to renew"
-        yield Text(told, style="yellow" if left_s > 0 else "bold red")
-
-
 def _clock_offsets(view: ClusterView) -> dict[str, float]:
     """How far the nodes' clocks are ahead of the cluster's time, in seconds, according to the leader."""
     found = {node.name: node.status.clock_offset_s for node in view.nodes if node.status is not None}
     if view.leader is not None:
         found |= {peer.name: peer.clock_offset_s for peer in view.leader.peers}
     return {name: offset_s for name, offset_s in found.items() if offset_s is not None}
-
-
-def _wrong_clocks(view: ClusterView) -> Iterator[Text]:
-    bounds = [node.status.clock_error_max_s / 2 for node in view.nodes if node.status is not None]
-    for name, offset_s in _clock_offsets(view).items():
-        if abs(offset_s) > min(bounds):
-            way = "ahead of" if offset_s > 0 else "behind"
-            told = f"{name}: its clock is {duration(abs(offset_s))} {way} the cluster's time. Set it right"
-            yield Text(told, style="bold red")
 
 
 def _headline(settings: Settings, view: ClusterView) -> Text:

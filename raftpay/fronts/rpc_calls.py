@@ -64,7 +64,8 @@ class RpcCall:
         """Send an error. leader: with not_leader, the client address of the node that leads."""
         self.is_refused = True
         if self._refused is not None:
-            self._refused[code] += 1
+            # What follows the reason, such as a cursor, does not belong in a metric's label.
+            self._refused["/".join(code.split("/")[:2])] += 1
         self.send(encode_error(self.message_id, code, message, leader=leader))
 
     def send(self, response: bytes) -> None:

@@ -5,6 +5,9 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Final
 
+from msgspec.structs import replace
+
+from raftpay.health.conditions import CONDITIONS, STOPPED, finding, shown_by
 from raftpay.health.findings import Cause, Finding, span
 from raftpay.health.observed import FRESH_S, Moment, Observed
 from raftpay.indicators import PeerSample
@@ -19,8 +22,6 @@ _FETCHING_BYTES_S: Final = 256 * 1024
 _RESTLESS_S: Final = 120.0
 _STARTS_MAX: Final = 4
 _TERMS_MAX: Final = 6
-STOPPED: Final = "Payments have stopped."
-_BUNDLE: Final = "For a bug report, run `raftpay doctor --bundle`."
 
 
 def absences(moment: Moment) -> Iterator[Finding]:
@@ -35,21 +36,19 @@ def absences(moment: Moment) -> Iterator[Finding]:
     for node in silent:
         if moment.is_present and not node.refusal and _is_heard_now(moment, node):
             # So is a node that is stopping, for a moment.
-            yield _untold(node, f"Its peers reach it, but it does not answer at {node.address}", node.silent_since_s)
+            evidence = f"Its peers reach it, but it does not answer at {node.address}."
+            yield finding("unobserved", node.name, evidence, since_s=node.silent_since_s)
     for node in down:
         heard_s = _heard_s(moment, node)
         effect = "Payments go on. One more failure stops them." if spare == 0 else "Payments go on."
-        yield Finding(
-            node=node.name,
-            cause=Cause.NODE_DOWN,
-            title=f"{node.name} is down",
-            since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
-            evidence=(f"It does not answer at {node.address}" if moment.is_present else "It took no samples")
+        yield finding(
+            "node_down",
+            node.name,
+            (f"It does not answer at {node.address}" if moment.is_present else "It took no samples")
             + (f", and the others last heard from it {span(max(1, moment.time_s - heard_s))} ago." if heard_s else "."),
+            since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
             effect=STOPPED if spare < 0 else effect,
-            advice=f"Read the end of its log, and start it: `raftpay node run --name {node.name}`. If its machine is "
-            "lost, replace it: `raftpay member --help`.",
-            explanation=[f"silent for more than {PATIENCE_S:g} s, or with no node left that could tell for how long"],
+            why=[f"silent for more than {PATIENCE_S:g} s, or with no node left that could tell for how long"],
         )
 
 
@@ -58,18 +57,6 @@ def _was_down(moment: Moment, node: Observed) -> bool:
     if heard_s := _heard_s(moment, node):
         return heard_s < moment.time_s - FRESH_S
     return not any(map(moment.is_up, moment.nodes))
-
-
-def _untold(node: Observed, evidence: str, since_s: float | None) -> Finding:
-    return Finding(
-        node=node.name,
-        cause=Cause.UNKNOWN,
-        title=f"{node.name} does not tell its state",
-        since_s=since_s,
-        evidence=f"{evidence}.",
-        effect="Unknown: it may well serve others.",
-        advice="Check the address, the way there, and your certificate or token.",
-    )
 
 
 def _is_down(moment: Moment, node: Observed) -> bool:
@@ -104,25 +91,25 @@ def _heard_s(moment: Moment, node: Observed) -> float:
 def _no_quorum(moment: Moment, down: list[Observed], *, has_majority: bool) -> Finding:
     led = [node.time_of(sample) for node in moment.nodes for sample in moment.past(node) if sample.has_leader]
     began = [node.time_of(sample) - sample.span_s for node in moment.nodes for sample in moment.past(node)[:1]]
-    waits = [status.waits_for for node in moment.nodes if (status := moment.status(node)) and status.waits_for]
-    if not has_majority:
-        advice = (
-            f"Start {', '.join(node.name for node in down)} again, with their own disks. If most disks are lost for "
-            "good, see `raftpay recover --help`. Do not run `raftpay found`."
-        )
-    elif waits:
+    statuses = [status for node in moment.nodes if (status := moment.status(node))]
+    waits = [status.waits_for for status in statuses if status.waits_for]
+    empty = sum(not status.members_index for status in statuses)
+    has_data = has_majority and (not empty or 2 * (len(statuses) - empty) > len(moment.nodes))
+    advice = ""
+    if waits and (has_data or empty == len(statuses)):
         advice = f"A node says: {waits[0]}."
-    else:
-        advice = "Check that the nodes reach each other's peer ports; their logs say why not."
-    return Finding(
-        node=None,
-        cause=Cause.NO_QUORUM,
-        title="no node leads",
+    elif has_data:
+        advice = (
+            "A majority is up, so an election should end within seconds. If it does not, the nodes cannot reach each "
+            "other's peer ports, and their logs say why."
+        )
+    return finding(
+        "no_quorum",
+        None,
+        f"{len(moment.nodes) - len(down)} of {len(moment.nodes)} nodes answer, and none has a majority.",
         since_s=max(led, default=min(began, default=None)),
-        evidence=f"{len(moment.nodes) - len(down)} of {len(moment.nodes)} nodes answer, and none has a majority.",
-        effect=STOPPED,
         advice=advice,
-        explanation=[f"no leader for more than {PATIENCE_S:g} s" if has_majority else "no majority of voters is up"],
+        why=[f"no leader for more than {PATIENCE_S:g} s" if has_majority else "no majority of voters is up"],
     )
 
 
@@ -131,18 +118,11 @@ def unheard(moment: Moment) -> Iterator[Finding]:
     leader = moment.leader
     for node in moment.nodes:
         if moment.is_present and node.refusal:
-            yield _untold(node, node.refusal, None)
+            yield finding("unobserved", node.name, f"{node.refusal}.")
         elif leader is not None and node is not leader and (since_s := _cut_since(moment, leader, node)):
-            yield Finding(
-                node=node.name,
-                cause=Cause.LOSSY_LINK,
-                title=f"{node.name} is cut off from the leader",
-                since_s=since_s,
-                evidence=f"It runs, but {leader.name} has had no reply from it for {span(moment.time_s - since_s)}.",
-                effect="Payments go on, but this node does not count for a majority.",
-                advice="Check the network and the firewall between their peer ports; both logs may say more.",
-                explanation=[f"no reply for more than {PATIENCE_S:g} s in which both ran"],
-            )
+            evidence = f"It runs, but {leader.name} has had no reply from it for {span(moment.time_s - since_s)}."
+            why = f"no reply for more than {PATIENCE_S:g} s in which both ran"
+            yield finding("cut_off", node.name, evidence, since_s=since_s, why=[why])
 
 
 def _cut_since(moment: Moment, leader: Observed, node: Observed) -> float | None:
@@ -165,18 +145,13 @@ def lagging(moment: Moment) -> Iterator[Finding]:
                 behind = lacks, behind_s
         if behind is None:
             continue
-        said = f"It says: {status.waits_for}." if status is not None and status.waits_for else "Read its log."
-        yield Finding(
-            node=node.name,
-            cause=Cause.LAGGING,
-            title=f"{node.name} lags behind",
-            since_s=moment.time_s - behind[1],
-            evidence=f"It lacks {behind[0]:,} entries that {leader.name} has committed, the oldest for "
-            f"{span(behind[1])}, and is not catching up.",
-            effect="Its local reads are stale. If another node fails, payments wait until it has caught up.",
-            advice=f"{said} Check its disk and its link to the leader.",
-            explanation=[f"behind by more than {_BEHIND_S_MAX:g} s, and the gap is not shrinking"],
+        said = f" It says: {status.waits_for}." if status is not None and status.waits_for else ""
+        evidence = (
+            f"It lacks {behind[0]:,} entries that {leader.name} has committed, the oldest for {span(behind[1])}, and "
+            f"is not catching up.{said}"
         )
+        why = f"behind by more than {_BEHIND_S_MAX:g} s, and the gap is not shrinking"
+        yield finding("lagging", node.name, evidence, since_s=moment.time_s - behind[1], why=[why])
 
 
 def _try_behind(moment: Moment, leader: Observed, node: Observed) -> tuple[int, float] | None:
@@ -200,15 +175,15 @@ def restless(moment: Moment) -> Iterator[Finding]:
         pairs = pairwise(moment.recent(node, _RESTLESS_S))
         starts[node.name] = [node.time_of(new) for old, new in pairs if new.uptime_s < old.uptime_s + new.span_s / 2]
         if len(starts[node.name]) > _STARTS_MAX and moment.is_up(node):
-            yield Finding(
-                node=node.name,
-                cause=Cause.NODE_DOWN,
+            yield finding(
+                "node_down",
+                node.name,
+                f"It has started {len(starts[node.name])} times in {span(_RESTLESS_S)}.",
                 title=f"{node.name} keeps restarting",
                 since_s=starts[node.name][0],
-                evidence=f"It has started {len(starts[node.name])} times in {span(_RESTLESS_S)}.",
                 effect="While it is down, one failure fewer is survived.",
                 advice="Read its log, and look for a probe or a memory limit that ends it.",
-                explanation=[f"more than {_STARTS_MAX} starts"],
+                why=[f"more than {_STARTS_MAX} starts"],
             )
     terms = {
         sample.term: node.time_of(sample)
@@ -217,36 +192,27 @@ def restless(moment: Moment) -> Iterator[Finding]:
         if sample.is_leader
     }
     if len(terms) - sum(map(len, starts.values())) > _TERMS_MAX:
-        yield Finding(
-            node=None,
-            cause=Cause.UNKNOWN,
-            title="the leader keeps changing",
-            since_s=min(terms.values()),
-            evidence=f"There were {len(terms)} leaders in {span(_RESTLESS_S)}.",
-            effect="Payments pause at each change.",
-            advice=f"The nodes' logs say why each one stood down. {_BUNDLE}",
-            explanation=[f"more than {_TERMS_MAX} changes that no restart explains"],
-        )
+        evidence = f"There were {len(terms)} leaders in {span(_RESTLESS_S)}."
+        why = f"more than {_TERMS_MAX} changes that no restart explains"
+        yield finding("leader_changes", None, evidence, since_s=min(terms.values()), why=[why])
 
 
 def complaints(moment: Moment) -> Iterator[Finding]:
-    """What the nodes themselves say is wrong, where no other rule knows the cause."""
-    statuses = [status for node in moment.nodes if (status := moment.status(node)) is not None]
+    """What the nodes themselves say is wrong."""
     leader = moment.leader
-    said: list[tuple[str | None, str, str, str]] = []
-    if len({status.founding_id for status in statuses} - {0}) > 1:
-        said.append(
-            (None, "there are several ledgers under this name", "They were bootstrapped separately", "Unknown.")
-        )
-    for status in statuses if leader is not None else ():
-        if leader is not None and status.name == leader.name and status.epoch.is_ended:
-            said.append((None, "this ledger is closed for good", "Another cluster has taken over", STOPPED))
-        elif status.refusal:
-            said.append((status.name, f"{status.name} takes no payments", f"It says: {status.refusal}", STOPPED))
-        elif status.waits_for and status.uptime_s > 2 * PATIENCE_S and not status.members_index:
-            said.append((status.name, f"{status.name} does not take part", f"It says: {status.waits_for}", "None yet."))
-    for name, title, evidence, effect in said:
-        advice = "`raftpay status` and the runbook say what to do. Keep every data directory."
-        yield Finding(
-            node=name, cause=Cause.UNKNOWN, title=title, evidence=f"{evidence}.", effect=effect, advice=advice
-        )
+    ledgers: dict[int, list[str]] = {}
+    for node in moment.nodes:
+        if (status := moment.status(node)) is None:
+            continue
+        # One of an earlier term may still take itself for the leader.
+        for name, evidence in shown_by(replace(status, is_ready=node is leader)).items():
+            if evidence:
+                yield finding(name, node.name if "{node}" in CONDITIONS[name].title else None, f"{evidence}.")
+        if leader is not None and status.waits_for and status.uptime_s > 2 * PATIENCE_S and not status.members_index:
+            title, evidence = f"{node.name} does not take part", f"It says: {status.waits_for}."
+            yield finding("lagging", node.name, evidence, title=title, effect="None yet.", cause=Cause.UNKNOWN)
+        if status.founding_id:
+            ledgers.setdefault(status.founding_id, []).append(node.name)
+    if len(ledgers) > 1:
+        groups = "; ".join(map(", ".join, ledgers.values()))
+        yield finding("several_ledgers", None, f"{len(ledgers)} ledgers were bootstrapped separately: {groups}.")

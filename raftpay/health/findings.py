@@ -6,7 +6,7 @@ from msgspec import Struct
 
 
 class Cause(StrEnum):
-    """In the order in which findings are shown, the most urgent first."""
+    """The classes of conditions. Programs rely on this list, so a new condition takes one of these."""
 
     NO_QUORUM = "no_quorum"
     NODE_DOWN = "node_down"
@@ -32,6 +32,7 @@ class Finding(Struct, frozen=True, kw_only=True):
     since_s: when it began, in seconds since the epoch, at most as far back as the samples reach; None if unknown.
     until_s: when it ended; None while it lasts. effect: on payments.
     explanation: the comparisons that led to it; for a slow node, the path through the model.
+    condition: its name in docs/reference/conditions.md. is_critical: payments have stopped, or are at risk.
     """
 
     node: str | None
@@ -43,6 +44,8 @@ class Finding(Struct, frozen=True, kw_only=True):
     effect: str
     advice: str
     explanation: list[str] = []
+    condition: str = ""
+    is_critical: bool = False
 
 
 class Diagnosis(Struct, frozen=True, kw_only=True):

@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.health import availability, upkeep
+from raftpay.health.conditions import CONDITIONS, STOPPED
 from raftpay.health.findings import Cause, Diagnosis, Finding
 from raftpay.health.model import Tree, shipped
 from raftpay.health.observed import Moment, Observed
@@ -24,7 +25,7 @@ _RULES: Final = (
     upkeep.certificates,
     unusual_refusals,
 )
-_ORDER: Final = {cause: number for number, cause in enumerate(Cause)}
+_ORDER: Final = {name: number for number, name in enumerate(CONDITIONS)}
 _STEP_S: Final = 3.0
 
 
@@ -45,7 +46,7 @@ def judge(
     """
     moment = Moment(nodes, time_s, is_present)
     absent = list(availability.absences(moment))
-    is_majority_down = any(one.cause is Cause.NODE_DOWN and one.effect == availability.STOPPED for one in absent)
+    is_majority_down = any(one.cause is Cause.NODE_DOWN and one.effect == STOPPED for one in absent)
     pending = [one for one in absent if not is_majority_down and time_s - (one.since_s or 0.0) < patience_s]
     gone = {one.node for one in absent if one.cause is Cause.NODE_DOWN}
     slow = [one for one in slow_nodes(moment, model or shipped(), lasting) if one.node not in gone]
@@ -53,9 +54,11 @@ def judge(
     findings += [one for rule in _RULES for one in rule(moment)]
     explained = {one.node for one in slow} | {one.node for one in findings if one.cause is Cause.DISK_FILLING}
     findings += [one for one in availability.lagging(moment) if one.node not in explained]
-    stopped = {one.node for one in findings if one.effect == availability.STOPPED}
-    findings += [one for one in availability.complaints(moment) if one.node is None or one.node not in stopped]
-    findings.sort(key=lambda one: (one.effect != availability.STOPPED, _ORDER[one.cause]))
+    known = {(one.node, one.condition) for one in findings}
+    findings += [one for one in availability.complaints(moment) if (one.node, one.condition) not in known]
+    if any(one.condition == "backup_stalled" for one in findings):
+        findings = [one for one in findings if one.condition != "cannot_back_up"]
+    findings.sort(key=lambda one: (one.effect != STOPPED, _ORDER[one.condition]))
     leader = moment.leader
     return Diagnosis(
         summary=_summary(moment, findings, pending),
@@ -76,9 +79,9 @@ def known_since(nodes: Sequence[Observed]) -> float | None:
 def in_hindsight(nodes: Sequence[Observed], time_s: float, now_s: float) -> Diagnosis:
     """Diagnose a past moment, including what had begun by then and was recognised only a little later."""
     then = judge(nodes, time_s, is_present=False, patience_s=0)
-    known = {(one.node, one.cause) for one in then.findings}
+    known = {(one.node, one.condition) for one in then.findings}
     later = judge(nodes, min(time_s + WINDOW_S, now_s), is_present=False).findings
-    begun = [one for one in later if (one.node, one.cause) not in known and (one.since_s or now_s) <= time_s]
+    begun = [one for one in later if (one.node, one.condition) not in known and (one.since_s or now_s) <= time_s]
     findings = then.findings + begun
     return replace(then, findings=findings, summary=_summary(Moment(nodes, time_s), findings, []))
 
@@ -87,13 +90,13 @@ def episodes(nodes: Sequence[Observed], now_s: float) -> list[Finding]:
     """Everything that was a finding while these nodes took their samples, the earliest first."""
     at_s = known_since(nodes) or now_s
     ended: list[Finding] = []
-    lasting: dict[tuple[str | None, Cause], Finding] = {}
+    lasting: dict[tuple[str | None, str], Finding] = {}
     times = [at_s + _STEP_S * step for step in range(1, int((now_s - at_s) / _STEP_S))]
     for time_s in [*_without_gaps(nodes, times), now_s]:
         is_now, known = time_s == now_s, list(lasting.values())
         patience_s = 0 if is_now else availability.PATIENCE_S
         diagnosis = judge(nodes, time_s, is_present=is_now, patience_s=patience_s, lasting=known)
-        found = {(one.node, one.cause): one for one in diagnosis.findings}
+        found = {(one.node, one.condition): one for one in diagnosis.findings}
         ended += [replace(one, until_s=time_s) for key, one in lasting.items() if key not in found]
         lasting = {key: lasting.get(key) or replace(one, since_s=one.since_s or time_s) for key, one in found.items()}
     return sorted([*ended, *lasting.values()], key=lambda one: one.since_s or 0.0)
@@ -109,7 +112,7 @@ def _summary(moment: Moment, findings: Sequence[Finding], pending: Sequence[Find
     if len(titles) > 3:
         titles[2:] = [f"there are {len(titles) - 2} more findings"]
     listed = ", and ".join(filter(None, [", ".join(titles[:-1]), *titles[-1:]]))
-    if any(one.effect == availability.STOPPED for one in findings):
+    if any(one.effect == STOPPED for one in findings):
         return f"Payments have stopped: {listed}."
     if findings:
         return f"The cluster needs attention: {listed}."

@@ -92,7 +92,7 @@ class Moment:
         """The node that leads in the highest term. An isolated one, which may still believe so, does not count."""
         terms = {}
         for number, node in enumerate(self.nodes):
-            if (status := self.status(node)) is not None and status.is_ready and status.has_quorum:
+            if (status := self.status(node)) is not None and status.leads:
                 terms[status.term] = number
             elif not self.is_present and (sample := self.latest(node)) is not None and sample.is_leader:
                 terms[sample.term] = number

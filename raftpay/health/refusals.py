@@ -4,7 +4,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from raftpay.health.findings import Cause, Finding
+from raftpay.health.conditions import finding
+from raftpay.health.findings import Finding
 from raftpay.health.observed import Moment
 from raftpay.indicators import Sample
 
@@ -41,17 +42,12 @@ def unusual_refusals(moment: Moment) -> Iterator[Finding]:
         node, _ = max(recent, key=lambda pair: _reasons(pair[1]).get(reason, 0))
         began_s = min(one.time_of(sample) - sample.span_s for one, sample in recent if reason in _reasons(sample))
         lasting_s = moment.since(node, lambda sample: reason in _reasons(sample))  # noqa: B023  called at once
-        yield Finding(
-            node=node.name,
-            cause=Cause.UNUSUAL_REFUSALS,
+        yield finding(
+            "unusual_refusals",
+            node.name,
+            f"{count:,} of {total:,} in the last {_WINDOW_S:g} s ({count / total:.0%}); usually {usual:.0%}.",
             title=f"unusually many requests end in {reason}",
             since_s=began_s if usual else min(began_s, lasting_s or began_s),
-            evidence=f"{count:,} of {total:,} in the last {_WINDOW_S:g} s ({count / total:.0%}); usually {usual:.0%}.",
-            effect="These did not take effect. Others are not affected.",
-            advice="The cause is usually outside the cluster: a changed client, an empty or frozen account, or a "
-            "revoked token. The clients have the details in their replies.",
-            explanation=[
-                f"more than {_SHARE_MIN:.0%} of all, and more than {_TIMES_USUAL_MIN:g} times the usual share"
-            ],
+            why=[f"more than {_SHARE_MIN:.0%} of all, and more than {_TIMES_USUAL_MIN:g} times the usual share"],
         )
         return

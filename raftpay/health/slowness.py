@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from raftpay.health.conditions import CONDITIONS, finding
 from raftpay.health.findings import Cause, Finding, figure, span
 from raftpay.health.model import Tree
 from raftpay.health.observed import Moment, Observed, typical
@@ -22,20 +23,6 @@ _SLOW_FOR_S: Final = 20.0
 _MORE_LOAD: Final = 1.5
 _ALL_STALLED: Final = 0.5
 _ALL_FSYNC_S: Final = 0.1
-
-_TITLES: Final = {
-    Cause.SLOW_DISK: "has a slow disk",
-    Cause.STARVED_CPU: "is starved of processor time",
-    Cause.SLOW_LINK: "has a slow link",
-    Cause.LOSSY_LINK: "has a link that loses packets",
-}
-_ADVICE: Final = {
-    Cause.SLOW_DISK: "Look for other writers, a throttled volume or a failing disk (`iostat -x 1`, `dmesg`).",
-    Cause.STARVED_CPU: "Look for other busy processes, a CPU limit, steal time or swapping (`top`, `vmstat 1`).",
-    Cause.SLOW_LINK: "Check the route and other traffic on it (`ping`, `mtr`). If the distance is intended, give the "
-    "nodes a `zone` in the cluster file.",
-    Cause.LOSSY_LINK: "Check the cable, the interface's error counts and the firewall (`ip -s link`, `mtr`).",
-}
 
 
 class Verdict(NamedTuple):
@@ -114,20 +101,20 @@ def slow_nodes(moment: Moment, model: Tree, lasting: Sequence[Finding]) -> Itera
             continue
         since_s = since_s or _since(moment, verdict, model)
         name, cause = verdict
-        advice = _ADVICE[cause]
+        advice = CONDITIONS[cause].advice
         if leader is not None and leader.name == name:
             advice += " If it does not step aside, choose another leader: `raftpay member lead NAME`."
-        yield Finding(
-            node=name,
-            cause=cause,
-            title=f"{name or 'every node'} {_TITLES[cause]}" + (f" (to {peer} only)" if peer else ""),
-            since_s=since_s,
-            evidence=_link_evidence(window, verdict, peer)
+        yield finding(
+            cause.value,
+            name,
+            _link_evidence(window, verdict, peer)
             if cause in _LINK_CAUSES
             else _own_evidence(moment, window, verdict, since_s),
+            title=CONDITIONS[cause].title.format(node=name or "every node") + (f" (to {peer} only)" if peer else ""),
+            since_s=since_s,
             effect=_effect(moment, verdict, since_s),
             advice=advice,
-            explanation=model.explain(signals),
+            why=model.explain(signals),
         )
 
 
@@ -226,16 +213,9 @@ def slow_cluster(moment: Moment) -> Iterator[Finding]:
             node, lambda one: 2 * one.stalled > _ALL_STALLED or 2 * (one.fsync_max_s or 0.0) > _ALL_FSYNC_S
         )
     since_s = min(since_s or moment.time_s, moment.time_s - _SLOW_FOR_S / 2)
-    yield Finding(
-        node=None,
-        cause=cause,
-        title="payments are slow" if cause is Cause.UNKNOWN else f"{where} {_TITLES[cause]}",
-        since_s=since_s,
-        evidence=evidence,
-        effect=_effect(moment, Verdict(None, cause), since_s),
-        advice=_ADVICE.get(cause, "Read the leader's log. For a bug report, run `raftpay doctor --bundle`."),
-        explanation=explanation,
-    )
+    name = "slow_payments" if cause is Cause.UNKNOWN else cause.value
+    title, effect = CONDITIONS[name].title.format(node=where), _effect(moment, Verdict(None, cause), since_s)
+    yield finding(name, None, evidence, title=title, since_s=since_s, effect=effect, why=explanation)
 
 
 def _try_slower(moment: Moment) -> tuple[float, float] | None:

@@ -5,13 +5,12 @@ from itertools import pairwise
 from typing import Final
 
 from raftpay.health import BACKUP_BEHIND_S_MAX, backup_problem
-from raftpay.health.findings import Cause, Finding, size, span
+from raftpay.health.conditions import CLOCK_OFF_S_MAX, CONDITIONS, finding
+from raftpay.health.findings import Finding, size, span
 from raftpay.health.observed import Moment, Observed, typical
 from raftpay.indicators import Sample
+from raftpay.wire.tls import EXPIRY_WARNING_S as EXPIRY_WARNING_S
 
-# Certificates are renewed by people.
-EXPIRY_WARNING_S: Final = 30 * 86_400
-_CLOCK_OFF_S_MAX: Final = 1.0
 _DISK_FREE_BYTES_MIN: Final = 32e6
 # Below both, a volume is nearly full.
 _DISK_LOW_SHARE, _DISK_LOW_BYTES = 0.05, 5e9
@@ -37,7 +36,7 @@ def _steady_rise(moment: Moment, node: Observed, seconds: float, level: Callable
 def disks(moment: Moment) -> Iterator[Finding]:
     for node in moment.nodes:
         sample, status = moment.latest(node), moment.status(node)
-        is_full = status is not None and "disk is full" in status.refusal
+        is_full = status is not None and "disk is full" in status.refusal and node is moment.leader
         free, total = (None, None) if sample is None else (sample.disk_free_bytes, sample.disk_bytes)
         evidence, why, since_s = "It refuses writes.", "the node reports a full disk" if is_full else "", None
         if free is not None and total:
@@ -52,17 +51,20 @@ def disks(moment: Moment) -> Iterator[Finding]:
             if free < low:
                 why = f"less than {size(low)} free"
             since_s = since_s or _low_since(moment, node, "disk_free_bytes", low)
-        if why:
-            yield Finding(
-                node=node.name,
-                cause=Cause.DISK_FILLING,
-                title=f"the disk of {node.name} is {'full' if is_full else 'filling up'}",
+        if is_full:
+            title, row = f"the disk of {node.name} is full", CONDITIONS["disk_filling"]
+            yield finding(
+                "payments_refused",
+                node.name,
+                evidence,
                 since_s=since_s,
-                evidence=evidence,
-                effect="Payments have stopped." if is_full else "Payments stop once most nodes have a full disk.",
-                advice="Grow the volume, or free space on it. Delete nothing in the data directory.",
-                explanation=[why],
+                why=[why],
+                title=title,
+                advice=row.advice,
+                cause=row.cause,
             )
+        elif why:
+            yield finding("disk_filling", node.name, evidence, since_s=since_s, why=[why])
 
 
 def _low_since(moment: Moment, node: Observed, indicator: str, low: float) -> float | None:
@@ -96,17 +98,7 @@ def memories(moment: Moment) -> Iterator[Finding]:
                 since_s = moment.time_s - seconds
                 break
         if why:
-            yield Finding(
-                node=node.name,
-                cause=Cause.MEMORY_FILLING,
-                title=f"{node.name} is running out of memory",
-                since_s=since_s,
-                evidence=evidence,
-                effect="When none is left, the system swaps or ends the node.",
-                advice="Give it more memory, or end what else uses it. If it alone grows, restart it, and report that "
-                "with `raftpay doctor --bundle`.",
-                explanation=[why],
-            )
+            yield finding("memory_filling", node.name, evidence, since_s=since_s, why=[why])
 
 
 def _growth(moment: Moment, node: Observed, seconds: float) -> float | None:
@@ -130,18 +122,12 @@ def clocks(moment: Moment) -> Iterator[Finding]:
     middle_s = (typical(offsets.values()) or 0.0) if len(offsets) > 2 else 0.0
     for node in moment.nodes:
         off_s = offsets.get(node.name, middle_s) - middle_s
-        limit_s = _CLOCK_OFF_S_MAX + doubts.get(node.name, 0.0)
+        limit_s = CLOCK_OFF_S_MAX + doubts.get(node.name, 0.0)
         if abs(off_s) > limit_s:
-            yield Finding(
-                node=node.name,
-                cause=Cause.CLOCK,
-                title=f"the clock of {node.name} is wrong",
-                since_s=moment.since(node, lambda sample: abs(sample.clock_offset_s or 0.0) > _CLOCK_OFF_S_MAX),
-                evidence=f"It is {span(abs(off_s))} {'ahead of' if off_s > 0 else 'behind'} the others'.",
-                effect="Timestamps and expiries stay within `error_max_s` while a majority of the clocks is right.",
-                advice="Set it right, and check its time service (`timedatectl`, `chronyc tracking`).",
-                explanation=[f"off by more than {span(limit_s)}, which allows for the delay of messages"],
-            )
+            evidence = f"It is {span(abs(off_s))} {'ahead of' if off_s > 0 else 'behind'} the others'."
+            since_s = moment.since(node, lambda sample: abs(sample.clock_offset_s or 0.0) > CLOCK_OFF_S_MAX)
+            why = f"off by more than {span(limit_s)}, which allows for the delay of messages"
+            yield finding("clock", node.name, evidence, since_s=since_s, why=[why])
 
 
 def backup(moment: Moment) -> Iterator[Finding]:
@@ -155,20 +141,16 @@ def backup(moment: Moment) -> Iterator[Finding]:
     name, age_s = min(ages.items(), key=lambda item: item[1], default=(leader.name, 0.0))
     problem = f"the backup was {span(age_s)} old" if age_s > BACKUP_BEHIND_S_MAX else ""
     if (status := moment.status(leader)) is not None:
-        problem = backup_problem(status, [node.status for node in moment.nodes if node.status is not None])
-        if status.following is not None and status.following.problem:
-            problem = f"this standby does not follow {status.following.source}: {status.following.problem}"
+        statuses = [node.status for node in moment.nodes if node.status is not None]
+        problem = backup_problem(status, statuses)
+        for one in statuses:
+            if one.shipping is None and status.shipping is not None:
+                yield finding("cannot_back_up", one.name, "Its cluster file has no [backup].")
     if problem:
-        yield Finding(
-            node=name,
-            cause=Cause.BACKUP_STALLED,
-            title="the backup is not up to date",
-            since_s=moment.time_s - age_s if age_s > BACKUP_BEHIND_S_MAX else None,
-            evidence=f"{problem[0].upper()}{problem[1:]}." if problem.startswith(("the ", "a ")) else f"{problem}.",
-            effect="A disaster now would lose the payments that it lacks.",
-            advice="Fix what the evidence names, then run `raftpay backup verify --from URL`.",
-            explanation=[f"more than {BACKUP_BEHIND_S_MAX:g} s old, or damaged"],
-        )
+        evidence = f"{problem[0].upper()}{problem[1:]}." if problem.startswith(("the ", "a ")) else f"{problem}."
+        since_s = moment.time_s - age_s if age_s > BACKUP_BEHIND_S_MAX else None
+        why = f"more than {BACKUP_BEHIND_S_MAX:g} s old, or damaged"
+        yield finding("backup_stalled", name, evidence, since_s=since_s, why=[why])
 
 
 def damage(moment: Moment) -> Iterator[Finding]:
@@ -184,17 +166,15 @@ def damage(moment: Moment) -> Iterator[Finding]:
             evidence, is_repaired = f"Damaged files found and repaired: {sum(one.damage_found for one in found)}.", True
         else:
             continue
-        yield Finding(
-            node=node.name,
-            cause=Cause.DAMAGE,
-            title=f"{node.name} {'has repaired' if is_repaired else 'has'} damaged files",
+        yield finding(
+            "damage",
+            node.name,
+            evidence,
+            title=f"{node.name} has repaired damaged files" if is_repaired else "",
             since_s=node.time_of(found[0]) if found else moment.since(node, lambda sample: sample.damaged),
-            evidence=evidence,
-            effect="None." if is_repaired else "The node stops if it needs one of them. The others have copies.",
-            advice="Check the disk (`dmesg`, `smartctl`), and replace it if this happens again."
-            if is_repaired
-            else f"Bring all nodes up. If it stays, stop it and run `raftpay node rebuild --name {node.name}`.",
-            explanation=["the scrub found a checksum that does not match, or a missing file"],
+            effect="None." if is_repaired else "",
+            advice="Check the disk (`dmesg`, `smartctl`), and replace it if this happens again." if is_repaired else "",
+            why=["the scrub found a checksum that does not match, or a missing file"],
         )
 
 
@@ -205,12 +185,7 @@ def certificates(moment: Moment) -> Iterator[Finding]:
         if status is not None and status.certificate_expires_s is not None:
             left_s = status.certificate_expires_s - moment.time_s
         if left_s is not None and left_s < EXPIRY_WARNING_S:
-            yield Finding(
-                node=node.name,
-                cause=Cause.CERTIFICATE_EXPIRING,
-                title=f"the certificate of {node.name} {'expires soon' if left_s > 0 else 'has expired'}",
-                evidence=f"It, or the CA's, {f'expires in {span(left_s)}' if left_s > 0 else 'is no longer valid'}.",
-                effect="After that, no node or client connects to it.",
-                advice="`raftpay cert show` tells which to renew. Then send the node SIGHUP.",
-                explanation=[f"less than {span(EXPIRY_WARNING_S)} left"],
-            )
+            evidence = f"It, or the CA's, {f'expires in {span(left_s)}' if left_s > 0 else 'is no longer valid'}."
+            title = "" if left_s > 0 else f"the certificate of {node.name} has expired"
+            why = f"less than {span(EXPIRY_WARNING_S)} left"
+            yield finding("certificate_expiring", node.name, evidence, title=title, why=[why])

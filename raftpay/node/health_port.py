@@ -19,6 +19,7 @@ from typing import Final, cast
 
 import raftpay
 from raftpay.addresses import split_address
+from raftpay.health.signs import unreadiness
 from raftpay.log import log_line
 from raftpay.node.metrics import Metrics
 from raftpay.node.node import Node
@@ -66,33 +67,19 @@ class HealthPort:
 
     def _look(self) -> None:
         self._timer = self._loop.call_later(LOOK_EVERY_S, self._look)
-        refusal = self._node.service.group_commit.refusal
-        unready = self._unreadiness(refusal)
-        self._due_index = self._node.raft.leader_commit_index
-        self._looked = time.monotonic(), unready
-        self._metrics.flags = {
-            "is_ready": ("Whether /ready succeeds", not unready),
-            "is_refusing": ("Whether this node leads an open ledger and takes no payments", bool(refusal)),
-        }
-
-    def _unreadiness(self, refusal: str) -> str:
-        """Like `raftpay node ready`, from what this node knows. Its words are public, so they name no paths."""
-        raft = self._node.raft
-        if not raft.members:
-            return "it belongs to no cluster yet"
-        if not raft.is_voter:
-            return "it does not vote yet"
-        if raft.leader is None:
-            return "it knows no leader"
-        leader = raft.vitals.peers.get(raft.leader)
-        if refusal or raft.notes.books.doubt or (leader is not None and leader.is_refusing):
-            return "the leader takes no payments"
-        if raft.role == "leader":
-            return "" if raft.is_ready else "it is taking over, or handing over"
+        raft, service = self._node.raft, self._node.service
+        status = service.overview.status(service.group_commit.refusal)
+        leader = raft.vitals.peers.get(raft.leader or "")
         # Under load a follower is always a little behind.
-        if self._due_index is None or raft.applied_index < self._due_index:
-            return "it is catching up"
-        return ""
+        has_all_due = self._due_index is not None and raft.applied_index >= self._due_index
+        unready = unreadiness(
+            status,
+            is_current=raft.is_ready if raft.role == "leader" else has_all_due,
+            is_leader_refusing=bool(status.refusal or raft.notes.books.doubt or (leader and leader.is_refusing)),
+        )
+        self._due_index = raft.leader_commit_index
+        self._looked = time.monotonic(), unready
+        self._metrics.state = status, not unready
 
     # ---- in threads -------------------------------------------------------------------------------------------------
 

@@ -7,9 +7,11 @@ from pathlib import Path
 from typing import Final
 
 _CGROUPS: Final = Path("/sys/fs/cgroup")
-# By version of cgroups: the files with the limit and the use, and the line of memory.stat with the page cache.
-_MEMORY_V2: Final = ("memory.max", "memory.current", b"file")
-_MEMORY_V1: Final = ("memory.limit_in_bytes", "memory.usage_in_bytes", b"total_cache")
+# By version of cgroups: the files with the limits and the use, and the lines of memory.stat with the page cache and
+# with its part in tmpfs, which the kernel cannot drop. Beyond memory.high a process is throttled to a crawl.
+_MEMORY_V2: Final = (("memory.max", "memory.high"), "memory.current", (b"file", b"shmem"))
+_MEMORY_V1: Final = (("memory.limit_in_bytes",), "memory.usage_in_bytes", (b"total_cache", b"total_shmem"))
+_NO_LIMIT: Final = 1 << 60
 
 
 def machine_id() -> str:
@@ -45,12 +47,14 @@ def memory_free_bytes() -> int | None:
         _, controllers, group = line.split(":", 2)
         if controllers not in ("", "memory"):
             continue
-        limit_name, used_name, cache_name = _MEMORY_V1 if controllers else _MEMORY_V2
+        limit_names, used_name, cache_names = _MEMORY_V1 if controllers else _MEMORY_V2
         own = Path(group.lstrip("/"))
         for folder in (_CGROUPS / controllers / part for part in (own, *own.parents)):
-            if (limit := _read(folder / limit_name).strip()).isdigit() and int(limit) < 1 << 60:
-                cache = _number_after(cache_name, _read(folder / "memory.stat")) or 0
-                free = min(free, int(limit) - int(_read(folder / used_name) or 0) + cache)
+            limits = [int(text) for name in limit_names if (text := _read(folder / name).strip()).isdigit()]
+            if (limit := min(limits, default=_NO_LIMIT)) < _NO_LIMIT:
+                stat = _read(folder / "memory.stat")
+                cache, kept = (_number_after(name, stat) or 0 for name in cache_names)
+                free = min(free, limit - int(_read(folder / used_name) or 0) + cache - kept)
     return max(0, free)
 
 

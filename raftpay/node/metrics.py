@@ -1,4 +1,4 @@
-"""A node's indicators as Prometheus metrics. They follow from the tables in raftpay/indicators.py.
+"""A node's Prometheus metrics. They follow from the tables in raftpay/indicators.py and health/conditions.py.
 
 An indicator that counts becomes a counter, any other a gauge; the timings of raft/vitals.py become histograms. Labels
 name peers, results and error codes, never accounts. `add` is the only part that runs on the event loop.
@@ -16,8 +16,12 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from raftpay.health.conditions import shown_by
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, SAMPLES_MAX, About, Sample
+from raftpay.ledger import CreateTransferResult
+from raftpay.operations import NodeStatus
 from raftpay.raft.vitals import Monitor
+from raftpay.service import calls
 
 _EDGES_S: Final = (0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, inf)
 HISTOGRAMS: Final = {
@@ -29,6 +33,12 @@ HISTOGRAMS: Final = {
 
 # A metric's name without the prefix, and its one label; "" for none.
 Series = tuple[str, str]
+# These begin at zero, because rate() misses the step with which a series appears.
+_EXPECTED: Final = (
+    *(("declined", result.wire_name) for result in CreateTransferResult if not result.is_ok),
+    *(("refused", code) for name, code in vars(calls).items() if name.isupper() and isinstance(code, str)),
+    *(("refused", f"{calls.INVALID}/{reason}") for reason in ("field", "limit", "cursor", "state")),
+)
 
 
 class Metrics(Collector):
@@ -38,12 +48,12 @@ class Metrics(Collector):
         self._info = info
         self._added: deque[tuple[Sample, dict[Series, list[float]]]] = deque(maxlen=SAMPLES_MAX)
         self._added_s = time.monotonic()
-        # Of the flags that are no indicators, by name: the meaning and the value.
-        self.flags: dict[str, tuple[str, bool]] = {}
+        # The node's latest status, and whether it is ready.
+        self.state: tuple[NodeStatus, bool] | None = None
         # Guards all that follows.
         self._lock = threading.Lock()
         self._latest = Sample(time_s=0.0)
-        self._totals: Counter[Series] = Counter()
+        self._totals: Counter[Series] = Counter(dict.fromkeys(_EXPECTED, 0))
         self._buckets: defaultdict[Series, Counter[float]] = defaultdict(Counter)
         self._sums_s: defaultdict[Series, float] = defaultdict(float)
         self._led_term, self._leader_changes = 0, 0
@@ -88,8 +98,8 @@ class Metrics(Collector):
         age_s = time.monotonic() - self._added_s
         yield GaugeMetricFamily("raftpay_sample_age_seconds", "Grows while the event loop hangs", age_s)
         yield CounterMetricFamily("raftpay_leader_changes", "New leaders that this node has seen", self._leader_changes)
-        for name, (meaning, flag) in self.flags.items():
-            yield GaugeMetricFamily(f"raftpay_{name}", meaning, flag)
+        if (state := self.state) is not None:
+            yield from of_status(state[0], is_ready=state[1])
         for name, about, labels, values in _values(self._latest):
             yield self._indicator(name, about, labels, values)
         for name, meaning in HISTOGRAMS.items():
@@ -113,6 +123,27 @@ class Metrics(Collector):
                 buckets = [("+Inf" if edge == inf else str(edge), counts[edge]) for edge in _EDGES_S]
                 family.add_metric([label], buckets, self._sums_s[timed, label])
         return family
+
+
+def of_status(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
+    shipping = status.shipping
+    for name, meaning, flag in (
+        ("is_ready", "Whether /ready succeeds", is_ready),
+        ("is_refusing", "Whether this node leads an open ledger and takes no payments", status.refusal),
+        ("has_backup", "Whether this node has a backup target", shipping),
+        ("backup_is_damaged", "Whether it has found damage there that it cannot repair", shipping and shipping.damage),
+    ):
+        yield GaugeMetricFamily(f"raftpay_{name}", meaning, bool(flag))
+    ledger = GaugeMetricFamily("raftpay_ledger_info", "Which ledger this node keeps", labels=["bootstrap_id"])
+    if status.founding_id:
+        ledger.add_metric([f"{status.founding_id:x}"], 1)
+    behind = GaugeMetricFamily("raftpay_standby_behind_seconds", "Age of a standby's newest entry, on its leader")
+    if status.leads and status.following and status.following.time:
+        behind.add_metric([], max(0.0, time.time() - status.following.time / 1e9))
+    conditions = GaugeMetricFamily("raftpay_condition", "Whether this node finds that it holds", labels=["condition"])
+    for name, evidence in shown_by(status).items():
+        conditions.add_metric([name], bool(evidence))
+    yield from (ledger, behind, conditions)
 
 
 def _values(sample: Sample) -> Iterator[tuple[str, About, list[str], dict[str, float]]]:

@@ -73,7 +73,10 @@ def bundle(nodes: Sequence[Observed], diagnosis: Diagnosis) -> dict[str, Any]:  
         "time_s": diagnosis.time_s,
         "summary": diagnosis.summary,
         "findings": [
-            {name: getattr(one, name) for name in ("node", "cause", "title", "since_s", "until_s", "explanation")}
+            {
+                name: getattr(one, name)
+                for name in ("node", "condition", "cause", "title", "since_s", "until_s", "explanation")
+            }
             for one in findings
         ],
         "indicators": {name: about._asdict() for name, about in INDICATORS.items()},

@@ -115,7 +115,7 @@ def view_cluster(
         for member in (member for answer in found.values() for member in answer.members.members):
             if member.client:
                 names.setdefault(member.client, member.name)
-    leading = [answer for answer in answers.values() if answer.status is not None and _leads(answer.status)]
+    leading = [answer for answer in answers.values() if answer.status is not None and answer.status.leads]
     leader = max(leading, key=lambda answer: answer.term, default=None)
     members = leader or max(answers.values(), key=lambda answer: answer.members.index)
     return ClusterView(
@@ -140,7 +140,7 @@ def reachable_addresses(
             f"{foreign[0].address}: {foreign[0].problem}. Nothing was sent: use the cluster.toml of the cluster that "
             "you mean, or stop the one that has taken its ports"
         )
-    leading = {node.status.founding_id for node in view.nodes if node.status is not None and _leads(node.status)}
+    leading = {node.status.founding_id for node in view.nodes if node.status is not None and node.status.leads}
     if len(leading) > 1:
         groups = "; ".join(map(", ".join, view.ledgers))
         raise ConfigError(
@@ -173,11 +173,6 @@ def _ask(address: str, cluster_id: str | None, timeout_s: float, certificate: Pa
 
 def _progress(node: SeenNode) -> int:
     return -1 if node.status is None else node.status.applied_index
-
-
-def _leads(status: NodeStatus) -> bool:
-    """Whether it leads with a majority behind it: an isolated node may still believe that it leads."""
-    return status.is_ready and status.has_quorum
 
 
 def _nodes(names: Mapping[str, str], answers: Mapping[str, _Answer], members: MemberList) -> list[SeenNode]:

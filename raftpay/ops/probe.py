@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from raftpay.errors import ConfigError, NotCommitted, ProtocolError
+from raftpay.health.signs import unreadiness
 from raftpay.operations import Asked, Lookup, NodeStatus, Operation, Operations, Reply, Request, Token
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, decode_value, encode_request
 from raftpay.wire.sockets import connect
@@ -74,16 +75,12 @@ def doubt_of(address: str, *, timeout_s: float, certificate: Path | None = None)
         status = probe(address, timeout_s=timeout_s, certificate=certificate)
         if status is None:
             return _SILENT
-        if not status.is_voter:
-            return status.waits_for or "it does not vote yet, because it is still catching up. Wait, with --deadline"
         # A follower answers a linearizable read once it has applied everything that the leader has committed.
-        if not is_serving(address, timeout_s=timeout_s, certificate=certificate):
-            return status.waits_for or (
-                "it has no leader with a majority, or has not yet caught up with it. Run `raftpay status`"
-            )
+        is_current = status.is_voter and is_serving(address, timeout_s=timeout_s, certificate=certificate)
     except ProtocolError as error:
         return str(error)
-    return ""
+    why = unreadiness(status, is_current=is_current)
+    return why and (status.waits_for or f"{why}. Wait, with --deadline, or run `raftpay status`")
 
 
 def unreadiness_of(address: str, *, timeout_s: float, certificate: Path | None = None) -> str:

@@ -40,7 +40,7 @@ def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
         main = main or status
         if status.founding_id == main.founding_id or _may_take_over(status, main):
             clusters.setdefault(status.founding_id, []).append(address)
-        elif _leads(status) and not _is_replaced(status, main):
+        elif status.leads and not _is_replaced(status, main):
             raise ConfigError(
                 f"there are two ledgers: one at {clusters[main.founding_id][0]}, another at {address}. "
                 "Nothing was sent: give only the addresses of the cluster that you mean, and of its standby"
@@ -57,23 +57,19 @@ def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
 
 
 def _rank(status: NodeStatus) -> tuple[int, ...]:
-    is_open = _leads(status) and status.epoch.is_open
+    is_open = status.leads and status.epoch.is_open
     return (
         _is_active(status),
         is_open,
         not status.epoch.is_ended,
-        _leads(status),
+        status.leads,
         status.epoch.number,
         status.applied_index,
     )
 
 
-def _leads(status: NodeStatus) -> bool:
-    return status.is_ready and status.has_quorum
-
-
 def _is_active(status: NodeStatus) -> bool:
-    return _leads(status) and standing_of(status) == "live"
+    return status.leads and standing_of(status) == "live"
 
 
 def _is_replaced(other: NodeStatus, main: NodeStatus) -> bool:

@@ -9,11 +9,13 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from raftpay.client import NodeStatus, PeerInfo
+from raftpay.client import NodeStatus
 from raftpay.drills.folder import drill_folder, save
 from raftpay.drills.history import FOLDER_NAME, JSON_NAME
 from raftpay.drills.judge import Finding
 from raftpay.drills.report import Course, conclude
+from raftpay.health.judge import judge
+from raftpay.health.observed import Observed
 from raftpay.operations import EpochInfo, ShippingInfo
 from raftpay.ops.members import ClusterView, SeenNode
 from raftpay_cli.root import root
@@ -51,8 +53,9 @@ def status(name: str, **differing: object) -> NodeStatus:
 def told(*found: NodeStatus, leader: NodeStatus | None = None, config: Path = Path("cluster.toml")) -> str:
     """What is printed where these nodes answered."""
     nodes = [SeenNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found]
+    findings = judge([Observed(name=one.name, status=one) for one in found], time.time(), patience_s=0).findings
     paper = io.StringIO()
-    for part in tables(Settings(config=config), ClusterView(nodes, leader=leader, members=None)):
+    for part in tables(Settings(config=config), ClusterView(nodes, leader=leader, members=None), findings):
         Console(width=500, file=paper).print(part)
     return paper.getvalue()
 
@@ -63,10 +66,10 @@ def told(*found: NodeStatus, leader: NodeStatus | None = None, config: Path = Pa
         ([status("n1", waits_for="run `raftpay found`")], "n1 waits: run `raftpay found`"),
         ([status("n1", members_index=0), status("n2", members_index=0)], "no node has data"),
         (
-            [status("n1", certificate_expires_s=time.time() + 29.5 * 86_400)],
-            "n1: its certificate, or the CA's, expires in 29 d",
+            [status("n1", certificate_expires_s=time.time() + 29.2 * 86_400)],
+            "n1 expires soon [certificate_expiring]\n  It, or the CA's, expires in 29 d",
         ),
-        ([status("n1", certificate_expires_s=time.time() - 5)], "has expired: no node will connect to it again"),
+        ([status("n1", certificate_expires_s=time.time() - 5)], "the certificate of n1 has expired"),
         ([status("n1"), status("n2"), status("n3")], "A majority is up, so an election should end within seconds"),
         (
             [status("n1"), status("n2", members_index=0), status("n3", members_index=0)],
@@ -74,7 +77,7 @@ def told(*found: NodeStatus, leader: NodeStatus | None = None, config: Path = Pa
         ),
         (
             [status("n1", founding_id=7), status("n2", founding_id=8), status("n3", founding_id=7)],
-            "There are 2 ledgers under this name, bootstrapped separately: n1, n3; n2. Keep all data",
+            "2 ledgers were bootstrapped separately: n1, n3; n2. Keep all data",
         ),
     ],
     ids=[
@@ -99,7 +102,9 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
     ("leader", "follower", "code", "said"),
     [
         ({}, {}, 0, "n1 leads"),
-        ({"refusal": "its disk is full"}, {}, 3, "n1 takes no payments: its disk is full"),
+        ({"refusal": "its disk is full"}, {}, 3, "the disk of n1 is full"),
+        ({"refusal": "its lease has ended"}, {}, 3, "n1 takes no payments [payments_refused] It says: its lease"),
+        ({"epoch": EpochInfo(2, is_open=False)}, {}, 0, "then run `raftpay open`"),
         (
             {"shipping": WATCHING},
             {"shipping": STALLED},
@@ -123,7 +128,9 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
     ],
     ids=[
         "well",
+        "a full disk",
         "no payments",
+        "unopened",
         "a stalled backup",
         "another node ships",
         "a shipper that has just started",
@@ -137,7 +144,7 @@ STALLED = ShippingInfo(True, 90.0, "there is no folder /mnt/backup")
     ],
 )
 def test_the_exit_code_says_whether_payments_and_the_backup_work(leader, follower, code, said, monkeypatch) -> None:
-    found = status("n1", **leader), status("n2", **follower)
+    found = status("n1", is_ready=True, has_quorum=True, **leader), status("n2", **follower)
     view = ClusterView([SeenNode(one.name, "127.0.0.1:1", is_member=True, status=one) for one in found], found[0], None)
     monkeypatch.setattr(Settings, "view", lambda *_, **__: view)
 
@@ -151,14 +158,13 @@ def test_nodes_of_one_founding_and_an_empty_one_are_one_ledger() -> None:
 
 
 def test_a_clock_that_is_wrong_is_named_with_how_far_it_is_off() -> None:
-    peers = [PeerInfo("n2", True, clock_offset_s=-7200.0), PeerInfo("n3", True, clock_offset_s=4.9)]
-    leader = status("n1", clock_offset_s=365 * 86400.0, peers=peers)
+    offsets_s = {"n1": 365 * 86400.0, "n2": -7200.0, "n3": 4.9}
 
-    shown = told(leader, status("n2"), status("n3"), leader=leader)
+    shown = told(*(status(name, clock_offset_s=offset_s) for name, offset_s in offsets_s.items()))
 
-    assert "n1: its clock is 365 d ahead of the cluster's time." in shown
-    assert "n2: its clock is 2 h behind the cluster's time." in shown
-    assert "n3: its clock" not in shown
+    assert "the clock of n1 is wrong [clock]\n  It is 365 d ahead of" in shown
+    assert "the clock of n2 is wrong [clock]\n  It is 2 h behind" in shown
+    assert "clock of n3" not in shown
 
 
 def test_a_certificate_that_is_good_for_longer_is_not_mentioned() -> None:

@@ -4,9 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from raftpay.health.conditions import CONDITIONS
 from raftpay.health.findings import Cause
 from raftpay.health.judge import episodes, in_hindsight, judge
-from raftpay.operations import EpochInfo, PeerInfo, ScrubInfo, ShippingInfo
+from raftpay.operations import EpochInfo, ExpiringClient, FollowingInfo, PeerInfo, ScrubInfo, ShippingInfo
 from tests.health.story import START_S, Story
 
 ALL = "n1 n2 n3"
@@ -69,6 +70,40 @@ SICK = {
     "replaced cluster": (lambda s: s.says("n1", epoch=EpochInfo(is_open=False, is_ended=True)), None, "unknown"),
 }
 
+CLOSED = EpochInfo(2, is_open=False)
+SHIPS = ShippingInfo(True, 1.0, "")
+
+
+def standby(story, problem="", **more):
+    return story.says(ALL, epoch=CLOSED, following=FollowingInfo("s3://backup", 7, 1, problem, **more))
+
+
+# What shows in the nodes' statuses: the condition, the exit code of `status`, and the story. tests/test_prometheus.py
+# gives the metrics of the same stories to promtool.
+REPORTED = [
+    ("payments_refused", 3, lambda s: s.says("n1", refusal="its lease has ended")),
+    ("payments_refused", 3, lambda s: s.says("n1", refusal="its disk is full")),
+    ("ledger_closed", 3, lambda s: s.says(ALL, epoch=EpochInfo(is_open=False, is_ended=True))),
+    ("ledger_unopened", 0, lambda s: s.says(ALL, epoch=CLOSED)),
+    ("writes_not_admitted", 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_admitted=False))),
+    ("several_ledgers", 0, lambda s: s.says("n1 n2", founding_id=7).says("n3", founding_id=8)),
+    ("backup_stalled", 1, lambda s: s.says(ALL, shipping=ShippingInfo(True, 1.0, "", damage="a bad object"))),
+    (
+        "cannot_back_up",
+        0,
+        lambda s: s.says(ALL, shipping=SHIPS).says("n3", shipping=ShippingInfo(False, 1, "", failure="no key")),
+    ),
+    ("cannot_back_up", 0, lambda s: s.says("n1 n2", shipping=SHIPS)),
+    ("standby_stalled", 0, lambda s: standby(s, "no route")),
+    ("standby_orphaned", 0, lambda s: standby(s, "replaced", is_orphaned=True)),
+    ("standby_unusable", 0, lambda s: standby(s, has_other_cas=True)),
+    ("client_certificate_expiring", 0, lambda s: s.says(ALL, expiring_clients=[ExpiringClient("admin", 86_400)])),
+    (None, 0, standby),
+    (None, 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_open=False, is_copy=True))),
+    (None, 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_copy=True, is_admitted=False))),
+    (None, 0, lambda s: s.says("n2", epoch=CLOSED)),
+]
+
 HARMLESS = {
     "calm": lambda s: s,
     "a hiccup": lambda s: s.change("n2", 115, 118, stalled=0.9, **SLOW_FSYNC),
@@ -98,6 +133,20 @@ def test_a_fault_is_one_finding_with_its_node_and_cause(name):
     make, node, cause = SICK[name]
 
     assert make(Story()).found() == [(node, cause)]
+
+
+@pytest.mark.parametrize(("condition", "exit_code", "make"), REPORTED)
+def test_what_the_nodes_report_is_one_finding_with_its_exit_code(condition, exit_code, make):
+    found = [(one.condition, CONDITIONS[one.condition].exit_code) for one in make(Story()).diagnosis().findings]
+
+    assert found == ([(condition, exit_code)] if condition else [])
+
+
+def test_every_condition_has_a_case():
+    measured = {one.condition for make, _, _ in SICK.values() for one in make(Story()).diagnosis().findings}
+
+    # These have tests of their own.
+    assert CONDITIONS.keys() - measured - {name for name, _, _ in REPORTED} == {"unobserved"}
 
 
 def test_every_cause_has_a_case():
@@ -207,7 +256,7 @@ def test_nodes_that_refuse_us_are_not_called_down():
 
     findings = judge(nodes, START_S).findings
 
-    assert {one.cause for one in findings} == {"unknown"}
+    assert {(one.cause, one.condition) for one in findings} == {("unknown", "unobserved")}
 
 
 def test_nodes_without_samples_are_judged_by_their_status():

@@ -56,8 +56,11 @@ def test_a_node_is_alive_throughout_and_ready_only_while_the_cluster_takes_payme
                     stuck.setattr(follower.raft._engine.following, "append", lambda _message: None)
                     await client.create_accounts("bob")
                     assert (await answer_with(ports[follower.name], "/ready", "catching up"))[0] == 503
+                # rate() sees the first one only if the counter was there before.
+                declined = 'declined_total{result="credit_account_not_found"}'
+                await answer_with(ports[leader.name], "/metrics", f"{declined} 0")
                 await client.result(client.send_transfers(Transfer("t1", "alice", "nobody", 1)))
-                _, text = await answer_with(ports[leader.name], "/metrics", 'declined_total{result="credit_account')
+                _, text = await answer_with(ports[leader.name], "/metrics", f"{declined} 1")
                 families = list(text_string_to_metric_families(text))
                 meanings = {about.meaning for about in (*INDICATORS.values(), *PEER_INDICATORS.values())}
                 assert meanings <= {family.documentation for family in families}

@@ -9,6 +9,7 @@ import pytest
 from raftpay import Account, AsyncClient, Rejected, Transfer
 from raftpay.health.doctor import Doctor
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, SAMPLES_MAX, PeerSample, Sample
+from raftpay.node import machine
 from raftpay.node.sample_file import NAME, SLOT_BYTES, SampleFile
 from tests.node.cluster import STEADY, run_scenario, until
 
@@ -62,6 +63,17 @@ def test_a_file_that_cannot_be_written_is_done_without(tmp_path, make):
     make(tmp_path / NAME)
 
     assert written(tmp_path, [Sample(time_s=1)]) == [False]
+
+
+@pytest.mark.parametrize(("high", "shmem", "free"), [("max", 0, 192), ("max", 170, 22), (100, 0, 92)])
+def test_free_memory_includes_the_page_cache_but_not_tmpfs(tmp_path, monkeypatch, high, shmem, free):
+    for name, text in {"max": 200, "high": high, "current": 178, "stat": f"anon 8\nfile 170\nshmem {shmem}"}.items():
+        (tmp_path / f"memory.{name}").write_text(f"{text}\n")
+    proc, read = {"/proc/self/cgroup": b"0::/\n", "/proc/meminfo": b"MemAvailable: 9 kB"}, machine._read
+    monkeypatch.setattr(machine, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(machine, "_read", lambda path: proc.get(path) or read(path))
+
+    assert machine.memory_free_bytes() == free
 
 
 def test_samples_count_what_happened_and_outlive_a_restart(run_cluster):

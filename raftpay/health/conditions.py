@@ -1,0 +1,403 @@
+"""The table of everything that can be wrong. Findings, exit codes, metrics, alerts and the runbook follow from it.
+
+To add a row:
+1. If one node can tell, put the fact into NodeStatus and give the row a `sign`. That makes the finding, the metric
+   raftpay_condition{condition="NAME"} and the alert's expression. Otherwise write the expression, and a rule that
+   calls `finding` (judge.py lists the rules).
+2. Provoke it in tests/health/test_judge.py.
+3. Run `make reference`, which writes deploy/alerts.yaml and docs/reference/conditions.md.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
+from typing import Final
+
+from raftpay.health import BACKUP_BEHIND_S_MAX, signs
+from raftpay.health.findings import Cause, Finding
+from raftpay.operations import NodeStatus
+from raftpay.wire.tls import EXPIRY_WARNING_S
+
+STOPPED: Final = "Payments have stopped."
+CLOCK_OFF_S_MAX: Final = 1.0
+
+# Whether each node answers Prometheus: by its job, or by the label of its pod.
+_NODES_UP: Final = '(up{job=~"raftpay.*", job!~".*(gateway|relay).*"} or up{app="raftpay"})'
+_NO_BACKUP: Final = "raftpay_has_backup == 0 and on (job) raftpay_has_backup == 1"
+_COMMIT_S: Final = "max by (job) (quantile_over_time(0.5, raftpay_commit_seconds[{}]))"
+_LOAD: Final = "sum by (job) (rate(raftpay_events_total[2m]))"
+_BUNDLE: Final = "For a bug report, run `raftpay doctor --bundle`."
+
+
+@dataclass(frozen=True, slots=True)
+class Alert:
+    """A rule for Prometheus. name: without "Raftpay". wait: for so long the expression must hold.
+
+    expression: by default, the metric of the row's sign. summary: a template, if it says more than the row's title.
+    """
+
+    name: str
+    wait: str
+    expression: str = ""
+    summary: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class HealthCondition:
+    """title: in a few words; {node} stands for a node's name, and without it no single node is to blame.
+
+    advice: its line of the runbook. when: the limits, if the title does not say it all. effect: on payments.
+    cause: the coarser class that its findings also carry. exit_code: of `raftpay status`.
+    is_critical: payments have stopped, or a disaster would lose some.
+    sign: the evidence in one node's status, or "".
+    """
+
+    title: str
+    alert: Alert
+    advice: str
+    _: KW_ONLY
+    when: str = ""
+    effect: str = ""
+    cause: Cause = Cause.UNKNOWN
+    exit_code: int = 0
+    is_critical: bool = False
+    sign: Callable[[NodeStatus], str] | None = None
+
+
+# The most urgent first.
+CONDITIONS: Final = {
+    "no_quorum": HealthCondition(
+        "no node leads",
+        Alert(
+            "NoLeader",
+            "30s",
+            "max by (job) (raftpay_is_leader * (raftpay_sample_age_seconds < bool 10)) == 0 "
+            f"or max by (job) {_NODES_UP} == 0",
+        ),
+        "Start the missing nodes with their own disks: `raftpay node run --name NAME`. If most disks are lost for "
+        "good, stop all nodes, then use `raftpay recover plan` on the surviving disks, or `raftpay restore` from the "
+        "backup. Do not run `raftpay found`.",
+        effect=STOPPED,
+        cause=Cause.NO_QUORUM,
+        exit_code=3,
+        is_critical=True,
+    ),
+    "payments_refused": HealthCondition(
+        "{node} takes no payments",
+        Alert("RefusesPayments", "30s", "raftpay_is_refusing == 1"),
+        "Remove the cause that it reports; the runbook has a line for each. Keep every data directory.",
+        when="It leads, but its disk is full, its lease has ended, or the clocks disagree.",
+        effect=STOPPED,
+        exit_code=3,
+        is_critical=True,
+        sign=signs.refusal,
+    ),
+    "ledger_closed": HealthCondition(
+        "this ledger is closed for good",
+        Alert("LedgerClosed", "5m"),
+        "Point the clients to the cluster that has taken over, and stop these nodes. Keep their data directories "
+        "until you have reconciled.",
+        effect=STOPPED,
+        exit_code=3,
+        is_critical=True,
+        sign=signs.closed,
+    ),
+    "ledger_unopened": HealthCondition(
+        "the restored ledger has not been opened",
+        Alert("LedgerUnopened", "1m"),
+        "Check that it is the ledger that you want, then run `raftpay open`.",
+        when="Standbys and test copies do not count.",
+        effect=STOPPED,
+        is_critical=True,
+        sign=signs.unopened,
+    ),
+    "writes_not_admitted": HealthCondition(
+        "writes have not been admitted since the recovery",
+        Alert("WritesNotAdmitted", "1m"),
+        "Bring back what was lost with `raftpay reconcile --old DIR --apply`, then run `raftpay admit`.",
+        effect="Gateways refuse every write, unless they or their callers name the new lineage.",
+        is_critical=True,
+        sign=signs.not_admitted,
+    ),
+    "several_ledgers": HealthCondition(
+        "there are several ledgers under this name",
+        Alert("SeveralLedgers", "1m", "count by (job) (count by (job, bootstrap_id) (raftpay_ledger_info)) > 1"),
+        "Keep all data directories. Stop the clients and the wrong nodes, then run `raftpay reconcile`. If one is a "
+        "standby, give it a cluster file and a Prometheus job of its own.",
+        when="The nodes were bootstrapped or restored separately.",
+        effect="Payments may go to either.",
+        is_critical=True,
+    ),
+    "unobserved": HealthCondition(
+        "{node} does not tell its state",
+        Alert(
+            "NoTargets",
+            "2m",
+            f"(max by (job) (last_over_time(raftpay_info[1d])) unless on (job) (raftpay_info or {_NODES_UP})) "
+            f"or on () absent(raftpay_info or {_NODES_UP})",
+            'Prometheus finds no node of {{ or $labels.job "raftpay" }}',
+        ),
+        "Check the address, the way there, and your certificate or token. For Prometheus, check that the pods or "
+        "hosts exist.",
+        when="It refuses you, or only its peers reach it. Alert: there is no target at all, or none is left of a job "
+        "that had some in the last day.",
+        effect="Unknown: it may well serve others.",
+        is_critical=True,
+    ),
+    "backup_stalled": HealthCondition(
+        "the backup is not up to date",
+        Alert(
+            "BackupStalled",
+            "1m",
+            # Two nodes may ship. The better one counts, unless it lags and so cannot know.
+            "(min by (job) (raftpay_backup_behind_seconds unless raftpay_is_ready == 0) "
+            f"or min by (job) (raftpay_backup_behind_seconds)) > {BACKUP_BEHIND_S_MAX:g} "
+            f"or max by (job) (raftpay_backup_is_damaged == 1 or {_NO_BACKUP} and raftpay_is_leader == 1)",
+        ),
+        "Fix what the node reports, then run `raftpay backup verify --from URL`.",
+        when=f"It is {BACKUP_BEHIND_S_MAX:g} s old or damaged, or the leader lacks `[backup]`.",
+        effect="A disaster now would lose the payments that it lacks.",
+        cause=Cause.BACKUP_STALLED,
+        exit_code=1,
+        is_critical=True,
+    ),
+    "node_down": HealthCondition(
+        "{node} is down",
+        Alert("NodeDown", "1m", f"{_NODES_UP} == 0 or raftpay_sample_age_seconds > 10"),
+        "Read the end of its log, and start it: `raftpay node run --name {node}`. If its machine is lost, replace it: "
+        "`raftpay member --help`.",
+        when="Also if it hangs, or keeps restarting.",
+        cause=Cause.NODE_DOWN,
+    ),
+    "cannot_back_up": HealthCondition(
+        "{node} cannot back up",
+        Alert("CannotBackUp", "5m", f'raftpay_condition{{condition="cannot_back_up"}} == 1 or {_NO_BACKUP}'),
+        "Give it what the others have: `[backup]`, backup.key, the mount or the credentials. If that does not help, "
+        "restart it.",
+        when="Also while another node ships the backup, and on a standby that lacks the key.",
+        effect="If it is left to do so, the backup stalls, and payments may stop.",
+        sign=signs.cannot_back_up,
+    ),
+    "standby_orphaned": HealthCondition(
+        "this standby follows a ledger that was replaced",
+        Alert("StandbyOrphaned", "1m"),
+        "Stop its nodes, move their data aside, run `raftpay restore`, and start them. Keep the old data until you "
+        "have reconciled.",
+        when="After a restore or a recovery of the first cluster, or a switch to another standby.",
+        effect="It can never take over.",
+        cause=Cause.BACKUP_STALLED,
+        sign=signs.standby_orphaned,
+    ),
+    "standby_stalled": HealthCondition(
+        "this standby is stalled",
+        Alert("StandbyStalled", "1m"),
+        "Check the first cluster and its backup with `raftpay status`, and this site's access to the backup.",
+        when="It cannot read or apply the backup, or nothing has arrived for a minute.",
+        effect="If it takes over, it lacks all later payments.",
+        cause=Cause.BACKUP_STALLED,
+        sign=signs.standby_stalled,
+    ),
+    "standby_unusable": HealthCondition(
+        "clients could not use this standby",
+        Alert("StandbyUnusable", "15m"),
+        "Give both sites the same nodes-ca.crt and clients-ca.crt, make this site's certificates with those CAs "
+        "(`raftpay cert node NAME`), and send the nodes SIGHUP.",
+        when="It trusts other CAs than the first cluster.",
+        effect="After a switch, programs with the first cluster's certificates may be unable to connect.",
+        sign=signs.standby_unusable,
+    ),
+    "damage": HealthCondition(
+        "{node} has damaged files",
+        Alert("Damage", "5m", "raftpay_damaged > 0"),
+        "Bring all nodes up. If it stays, stop it and run `raftpay node rebuild --name {node}`.",
+        when="The doctor also reports repairs of the last 15 minutes.",
+        effect="The node stops if it needs one of them. The others have copies.",
+        cause=Cause.DAMAGE,
+    ),
+    "starved_cpu": HealthCondition(
+        "{node} is starved of processor time",
+        Alert("StarvedCpu", "2m", "quantile_over_time(0.5, raftpay_stalled_ratio[1m]) > 0.25"),
+        "Look for other busy processes, a CPU limit, steal time or swapping (`top`, `vmstat 1`).",
+        cause=Cause.STARVED_CPU,
+    ),
+    "cut_off": HealthCondition(
+        "{node} is cut off from the leader",
+        Alert(
+            "PeerDisconnected",
+            "2m",
+            "raftpay_peer_is_connected == 0",
+            "{{ $labels.instance }} cannot reach {{ $labels.peer }}",
+        ),
+        "Check the network and the firewall between their peer ports; both logs may say more.",
+        when="Alert: from any peer.",
+        effect="Payments go on, but this node does not count for a majority.",
+        cause=Cause.LOSSY_LINK,
+    ),
+    "slow_link": HealthCondition(
+        "{node} has a slow link",
+        Alert(
+            "SlowLink",
+            "2m",
+            "quantile_over_time(0.5, raftpay_peer_round_trip_min_seconds[1m]) "
+            "> 2 * raftpay_peer_round_trip_usual_seconds + 0.01",
+            "A round trip from {{ $labels.instance }} to {{ $labels.peer }} now takes {{ $value | humanizeDuration }}",
+        ),
+        "Check the route and other traffic on it (`ping`, `mtr`). If the distance is intended, give the nodes a `zone` "
+        "in the cluster file.",
+        cause=Cause.SLOW_LINK,
+    ),
+    "lossy_link": HealthCondition(
+        "{node} has a link that loses packets",
+        Alert("LossyLink", "5m", "rate(raftpay_peer_retransmits_total[2m]) > 1"),
+        "Check the cable, the interface's error counts and the firewall (`ip -s link`, `mtr`).",
+        cause=Cause.LOSSY_LINK,
+    ),
+    "slow_disk": HealthCondition(
+        "{node} has a slow disk",
+        Alert(
+            "SlowDisk",
+            "2m",
+            "quantile_over_time(0.5, raftpay_fsync_seconds[1m]) > 0.015 "
+            "> on (job) group_left 5 * min by (job) (quantile_over_time(0.5, raftpay_fsync_seconds[1m])) "
+            "or quantile_over_time(0.5, raftpay_fsync_max_seconds[1m]) > 0.5",
+            "An fsync takes {{ $value | humanizeDuration }} on {{ $labels.instance }}",
+        ),
+        "Look for other writers, a throttled volume or a failing disk (`iostat -x 1`, `dmesg`).",
+        cause=Cause.SLOW_DISK,
+    ),
+    "disk_filling": HealthCondition(
+        "the disk of {node} is filling up",
+        Alert(
+            "DiskFilling",
+            "5m",
+            "raftpay_disk_free_bytes < 0.1 * raftpay_disk_bytes "
+            "or predict_linear(raftpay_disk_free_bytes[1h], 6 * 3600) < 0 and raftpay_uptime_seconds > 1800",
+        ),
+        "Grow the volume, or free space on it. Delete nothing in the data directory.",
+        when="Less than both 5% and 5 GB is free, or it will be full in 10 minutes (in a day, once it is 80% full). "
+        "The alert warns earlier: at 10%, or six hours ahead.",
+        effect="Payments stop once most nodes have a full disk.",
+        cause=Cause.DISK_FILLING,
+    ),
+    "memory_filling": HealthCondition(
+        "{node} is running out of memory",
+        Alert("MemoryFilling", "5m", "raftpay_memory_free_bytes < 0.2 * raftpay_memory_bytes"),
+        f"Give it more memory, or end what else uses it. If it alone grows, restart it. {_BUNDLE}",
+        when="Under a tenth is left, or it outgrows the others and will soon have none. The alert warns at a sixth.",
+        effect="When none is left, the system swaps or ends the node.",
+        cause=Cause.MEMORY_FILLING,
+    ),
+    "clock": HealthCondition(
+        "the clock of {node} is wrong",
+        Alert(
+            "ClockOff",
+            "2m",
+            "abs(raftpay_clock_offset_seconds) > 5 or abs(raftpay_clock_offset_seconds "
+            f"- on (job) group_left quantile by (job) (0.5, raftpay_clock_offset_seconds)) > {CLOCK_OFF_S_MAX:g}",
+            "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}",
+        ),
+        "Set it right, and check its time service (`timedatectl`, `chronyc tracking`).",
+        when=f"It is more than {CLOCK_OFF_S_MAX:g} s off the others.",
+        effect="Timestamps and expiries stay within `error_max_s` while a majority of the clocks is right.",
+        cause=Cause.CLOCK,
+    ),
+    "lagging": HealthCondition(
+        "{node} lags behind",
+        Alert(
+            "NotReady",
+            "10m",
+            "raftpay_is_ready == 0",
+            "{{ $labels.instance }} does not vote, lags, or has no working leader",
+        ),
+        "Read its log. Check its disk and its link to the leader.",
+        when="It is 10 s behind and not catching up, or does not take part. Alert: it is not ready.",
+        effect="Its local reads are stale. If another node fails, payments wait until it has caught up.",
+        cause=Cause.LAGGING,
+    ),
+    "leader_changes": HealthCondition(
+        "the leader keeps changing",
+        Alert("LeaderChanges", "1m", "max by (job) (increase(raftpay_leader_changes_total[15m])) > 4"),
+        f"The nodes' logs say why each one stood down. {_BUNDLE}",
+        effect="Payments pause at each change.",
+    ),
+    "slow_payments": HealthCondition(
+        "payments are slow",
+        Alert(
+            "SlowPayments",
+            "5m",
+            f"{_COMMIT_S.format('2m')} > 5 * {_COMMIT_S.format('6h')} + 0.02 unless "
+            f"{_LOAD} > 1.5 * avg_over_time({_LOAD}[6h:2m])",
+        ),
+        f"Read the leader's log. {_BUNDLE}",
+        when="They take five times as long as before, under no more load.",
+    ),
+    "unusual_refusals": HealthCondition(
+        "unusually many requests are refused",
+        Alert(
+            "RequestsRefused",
+            "5m",
+            'sum by (job, code) (rate(raftpay_refused_total{code!="not_leader"}[2m])) > 1',
+            "{{ $labels.job }} refuses requests as {{ $labels.code }}",
+        ),
+        "The cause is usually outside the cluster: a changed client, an empty or frozen account, or a revoked token. "
+        "The clients have the details in their replies.",
+        when="One result or error code ends a fifth of all requests, four times its usual share. Alert: an error a "
+        "second.",
+        effect="These did not take effect. Others are not affected.",
+        cause=Cause.UNUSUAL_REFUSALS,
+    ),
+    "certificate_expiring": HealthCondition(
+        "the certificate of {node} expires soon",
+        Alert(
+            "CertificateExpiring",
+            "5m",
+            f"raftpay_certificate_left_seconds < {EXPIRY_WARNING_S}",
+            "The certificate of {{ $labels.instance }} or its CA expires in {{ $value | humanizeDuration }}",
+        ),
+        "`raftpay cert show` tells which to renew. Then send the node SIGHUP.",
+        when=f"It, or its CA, has less than {EXPIRY_WARNING_S // 86_400} days left.",
+        effect="After that, no node or client connects to it.",
+        cause=Cause.CERTIFICATE_EXPIRING,
+    ),
+    "client_certificate_expiring": HealthCondition(
+        "the certificate of an operator or a program expires soon",
+        Alert("ClientCertificateExpiring", "5m"),
+        "Renew it with `raftpay cert client NAME`, and run `raftpay status` with the new one.",
+        when=f"The last one shown to the leader under that name has less than {EXPIRY_WARNING_S // 86_400} days left.",
+        effect="After that, its owner cannot connect.",
+        cause=Cause.CERTIFICATE_EXPIRING,
+        sign=signs.client_certificates,
+    ),
+}
+
+
+def shown_by(status: NodeStatus) -> dict[str, str]:
+    """The evidence in this status for each row that has a sign; "" for those that do not hold."""
+    return {name: row.sign(status) for name, row in CONDITIONS.items() if row.sign is not None}
+
+
+def finding(
+    name: str,
+    node: str | None,
+    evidence: str,
+    *,
+    since_s: float | None = None,
+    why: Sequence[str] = (),
+    title: str = "",
+    effect: str = "",
+    advice: str = "",
+    cause: Cause | None = None,
+) -> Finding:
+    """A finding of that row. title, effect, advice, cause: where the rule knows more than the row."""
+    row = CONDITIONS[name]
+    return Finding(
+        node=node,
+        condition=name,
+        cause=cause or row.cause,
+        is_critical=row.is_critical,
+        title=title or row.title.format(node=node),
+        since_s=since_s,
+        evidence=evidence,
+        effect=effect or row.effect,
+        advice=advice or row.advice.format(node=node),
+        explanation=list(why),
+    )

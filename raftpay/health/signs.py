@@ -1,0 +1,76 @@
+"""What one node's status shows. A sign returns its evidence, or "" if all is well; conditions.py has their rows.
+
+The node applies them for its metrics, and the doctor for its findings. Only a leader speaks for the whole cluster,
+because any other node may be out of date.
+"""
+
+from raftpay.health.findings import span
+from raftpay.operations import FollowingInfo, NodeStatus
+from raftpay.times import utc_text
+
+
+def refusal(status: NodeStatus) -> str:
+    return f"It says: {status.refusal}" if status.leads and status.refusal else ""
+
+
+def closed(status: NodeStatus) -> str:
+    return "Another cluster has taken over" if status.leads and status.epoch.is_ended else ""
+
+
+def unopened(status: NodeStatus) -> str:
+    epoch = status.epoch
+    if not status.leads or epoch.is_open or epoch.is_ended or epoch.is_copy or status.following is not None:
+        return ""
+    return f"The ledger was restored as of {utc_text(epoch.time)} UTC. It answers queries only"
+
+
+def not_admitted(status: NodeStatus) -> str:
+    epoch = status.epoch
+    is_waiting = status.leads and epoch.is_open and epoch.is_admitted is False and not epoch.is_copy
+    return f"Payments made after {utc_text(epoch.time)} UTC may have been lost" if is_waiting else ""
+
+
+def cannot_back_up(status: NodeStatus) -> str:
+    return f"It says: {status.shipping.failure}" if status.shipping and status.shipping.failure else ""
+
+
+def _following(status: NodeStatus) -> FollowingInfo:
+    return status.following if status.leads and status.following else FollowingInfo("", 0, 0, "")
+
+
+def standby_stalled(status: NodeStatus) -> str:
+    info = _following(status)
+    return f"It does not follow {info.source}: {info.problem}" if info.problem and not info.is_orphaned else ""
+
+
+def standby_orphaned(status: NodeStatus) -> str:
+    info = _following(status)
+    return f"{info.source} names another cluster as the successor" if info.is_orphaned else ""
+
+
+def standby_unusable(status: NodeStatus) -> str:
+    return "It trusts other CAs than the cluster that it follows" if _following(status).has_other_cas else ""
+
+
+def client_certificates(status: NodeStatus) -> str:
+    return ". ".join(
+        f"That of {one.client} " + (f"expires in {span(one.left_s)}" if one.left_s > 0 else "has expired")
+        for one in status.expiring_clients
+        if status.leads
+    )
+
+
+def unreadiness(status: NodeStatus, *, is_current: bool, is_leader_refusing: bool = False) -> str:
+    """Why no other node may be stopped yet, or "". /ready shows these words to anybody, so they quote nothing.
+
+    is_current: it has applied what its leader had committed a moment ago.
+    """
+    if not status.members_index:
+        return "it belongs to no cluster yet"
+    if not status.is_voter:
+        return "it does not vote yet"
+    if status.leader is None:
+        return "it knows no leader"
+    if is_leader_refusing:
+        return "the leader takes no payments"
+    return "" if is_current else "it is catching up, or has no leader with a majority"

@@ -1,0 +1,64 @@
+"""docs/reference/conditions.md and deploy/alerts.yaml, from the table in raftpay/health/conditions.py."""
+
+import json
+import re
+import textwrap
+from pathlib import Path
+
+from raftpay.health.conditions import CONDITIONS
+
+ALERTS = Path(__file__).resolve().parents[2] / "deploy/alerts.yaml"
+HEAD = """\
+# Alert rules for Prometheus (docs/guides/metrics.md), made from raftpay/health/conditions.py by `make reference`.
+# Scrape the nodes of each cluster as one job whose name begins with "raftpay".
+# Each runbook_url is a path in the repository: set the external label raftpay_docs to the URL of your copy, with a
+# final slash. critical: payments have stopped, or a disaster would lose some. warning: act before the next failure.
+groups:
+  - name: raftpay
+    rules:
+"""
+
+
+def expression(name):
+    row = CONDITIONS[name]
+    assert row.alert.expression or row.sign, f"{name} needs a sign or an expression"
+    holds = f'raftpay_condition{{condition="{name}"}} == 1'
+    # By job, so that the wait does not begin anew with each leader.
+    return row.alert.expression or (holds if "{node}" in row.title else f"max by (job) ({holds})")
+
+
+def severity(row):
+    return "critical" if row.is_critical else "warning"
+
+
+def alerts():
+    text = HEAD
+    for name, row in CONDITIONS.items():
+        summary = row.alert.summary or "{{ $labels.job }}: " + row.title.format(node="{{ $labels.instance }}")
+        lines = textwrap.fill(expression(name), 110, break_on_hyphens=False, break_long_words=False)
+        text += f"""\
+      - alert: Raftpay{row.alert.name}
+        expr: >-
+{textwrap.indent(lines, " " * 10)}
+        for: {row.alert.wait}
+        labels: {{severity: {severity(row)}}}
+        annotations:
+          summary: {json.dumps(summary)}
+          runbook_url: "{{{{ $externalLabels.raftpay_docs }}}}docs/reference/conditions.md#{name}"
+"""
+    return text
+
+
+def blocks():
+    titles = {name: row.title.format(node="a node") for name, row in CONDITIONS.items()}
+    titles = {name: title[0].upper() + title[1:] for name, title in titles.items()}
+    yield "| condition | meaning | severity | `status` exits with |\n| --- | --- | --- | --- |\n" + "\n".join(
+        f"| [{name}](#{name}) | {titles[name]} | {severity(row)} | {row.exit_code} |"
+        for name, row in CONDITIONS.items()
+    )
+    for name, row in CONDITIONS.items():
+        metrics = ", ".join(f"`{one}`" for one in dict.fromkeys(re.findall(r"raftpay_\w+|\bup\b", expression(name))))
+        yield f"## {name}"
+        yield " ".join(filter(None, [f"{titles[name]}.", row.when, row.effect]))
+        yield f"**What to do:** {row.advice.format(node='NAME')}"
+        yield f"Alert `Raftpay{row.alert.name}`, after {row.alert.wait}, from {metrics}. Cause: `{row.cause}`."
