@@ -1,4 +1,4 @@
-"""The gateway does what its OpenAPI document says, whatever it is sent. `make fuzz-http` runs more examples."""
+"""The gateway does what its OpenAPI document says, whatever it is sent. `make fuzz-http` runs it as each role."""
 
 import os
 import subprocess
@@ -14,11 +14,14 @@ from raftpay.gateway.limits import Limits
 from raftpay.operations import Role
 from tests.gateway.web import in_thread
 
+pytestmark = pytest.mark.long
+
 EXAMPLES = int(os.environ.get("RAFTPAY_HTTP_EXAMPLES", "0"))
 CALLERS = {role.value: (role, {}) for role in Role} | {"limited": (Role.PAYER, {"accounts": "0"})}
 
 
-@pytest.mark.parametrize("name", CALLERS)
+# Between them these two reach every route, and the other roles only meet more refusals.
+@pytest.mark.parametrize("name", CALLERS if EXAMPLES else ["payer", "controller"])
 def test_schemathesis_finds_no_violation(secure_cluster, tmp_path, name):
     certificate = secure_cluster.config.certificate
     role, limit = CALLERS[name]

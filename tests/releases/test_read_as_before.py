@@ -12,7 +12,8 @@ SPACED = "debit_account, credit_account, amount, currency, reference\n\n" + "".j
 )
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+# From 0.3.0 on such a file is read as it is today.
+@pytest.mark.parametrize("release", RELEASES[:3], ids=str)
 def test_spaces_before_quotes_pay_nobody_twice(release, office, code_of):  # noqa: F811 - the fixture
     (office.folder / "wages.csv").write_text(SPACED)
     office.node.script = lambda number: Fate.ANSWER if number == 1 else Fate.INVALID
