@@ -37,6 +37,7 @@ SOURCES: Final = [
     *(path for path in (ROOT / "deploy").rglob("*") if path.is_file()),
     ROOT / "cluster.example.toml",
 ]
+JSON_PAGE: Final = ROOT / "docs/reference/json.md"
 # Of the written pages: the generated ones are for look-up.
 PAGE_BYTES_MAX: Final = 12_000
 BLOCK: Final = re.compile(r"^ *```(\w*)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE)
@@ -79,11 +80,19 @@ def resolves(link: str, folder: Path, here: Path) -> bool:
 each_page: Final = pytest.mark.parametrize("page", PAGES, ids=name_of)
 
 
-@pytest.mark.parametrize("page", GENERATORS, ids=name_of)
+@pytest.mark.parametrize("page", [page for page in GENERATORS if page != JSON_PAGE], ids=name_of)
 def test_a_generated_page_is_up_to_date(page: Path) -> None:
     is_current = page.read_text() == generated(page)
 
     assert is_current, "run `make reference`"
+
+
+@pytest.mark.long
+def test_the_page_of_json_has_the_keys_that_commands_print() -> None:
+    """Not those within: whether a list of findings is empty depends on the moment."""
+    outer = re.compile(r"^\| `.*? \| .*? \|", re.MULTILINE)
+
+    assert outer.findall(JSON_PAGE.read_text()) == outer.findall(generated(JSON_PAGE)) != [], "run `make reference`"
 
 
 def test_a_written_page_stays_short() -> None:

@@ -4,13 +4,14 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Final
 
-from tests.reference import cli, conditions, protocol, python, results
+from tests.reference import cli, conditions, documents, protocol, python, results
 
 FOLDER: Final = Path(__file__).resolve().parents[2] / "docs" / "reference"
 MARK: Final = "*The rest of this page is generated from the code by `make reference`.*\n"
 GENERATORS: Final[dict[Path, Callable[[], Iterable[str]]]] = {
     FOLDER / "cli.md": cli.blocks,
     FOLDER / "conditions.md": conditions.blocks,
+    FOLDER / "json.md": documents.blocks,
     FOLDER / "protocol.md": protocol.blocks,
     FOLDER / "python.md": python.blocks,
     FOLDER / "results.md": results.blocks,
