@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import resource
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -43,6 +44,8 @@ def memory_free_bytes() -> int | None:
     if available_kb is None:
         return None
     free = available_kb * 1024
+    if (data_max := resource.getrlimit(resource.RLIMIT_DATA)[0]) != resource.RLIM_INFINITY:
+        free = min(free, data_max - 1024 * (_number_after(b"VmData:", _read("/proc/self/status")) or 0))
     for line in os.fsdecode(_read("/proc/self/cgroup")).splitlines():
         _, controllers, group = line.split(":", 2)
         if controllers not in ("", "memory"):
