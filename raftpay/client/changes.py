@@ -119,7 +119,7 @@ class Tail:
         if asked.wait_s and asked.after == self._end[0]:
             await asyncio.sleep(min(asked.wait_s, self._end[1] - self._loop.time()))
         effort = Effort(Operations.changes.name, Kind.QUESTION, self._router, wants_leader=False, aimed=address)
-        effort.is_local = asked.read == "local"
+        effort.is_local, effort.faster_method = asked.read == "local", Operations.packed_changes.name
         effort.address = first = address or self._choose() or effort.address
         end_s = self._loop.time() + asked.wait_s
 
@@ -131,10 +131,10 @@ class Tail:
         try:
             async with asyncio.timeout(deadline_s + asked.wait_s):
                 response = await carry(self._connections, effort, params)
-            page = decode_value(Operations.changes.reply_decoder, response.result)
+            page = decode_value(Operations.packed_changes.reply_decoder, response.result).unpacked()
         except TimeoutError:
             return effort.out_of_time(deadline_s)
-        except ProtocolError as error:
+        except (ProtocolError, ValueError) as error:
             return effort.not_understood(f"the answer cannot be read: {error}")
         except ClientError as error:
             return error

@@ -202,6 +202,8 @@ class Effort:
     wait_s = 0.0
     # A local read, which any cluster may answer.
     is_local = False
+    # One with the same parameters, for the nodes that know it.
+    faster_method = ""
     # It ended because a node will never take the request as it is. A part of it may be acceptable.
     is_rejected = False
     # Asked since the last pause.

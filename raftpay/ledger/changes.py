@@ -1,7 +1,7 @@
 """The ledger's events in their one order: its rows, with each account at the place where it was opened.
 
 Events are made on demand, from the same rows that queries read, so they cost a payment nothing. Those of
-transfers are made column by column, which keeps the loops in C; notes, acts and expiries are then put in one by one.
+transfers are made column by column (packed.py); notes, acts and expiries are then put in one by one.
 
 Accounts from before command version 4 have no recorded place. Such an account comes before the first row that proves it
 was there: one that names it or a later account, or one that is younger if the account was not imported. No later
@@ -21,8 +21,9 @@ from raftpay.ledger.history import History
 from raftpay.ledger.internal import OWN
 from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.notes import NoteKind, details
+from raftpay.ledger.packed import PackedPage, TransferColumns
 from raftpay.ledger.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
-from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
+from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, PendingStatus, TransferRecord
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import BalancedColumns, BalancedRow
 from raftpay.ledger.slices import Slices
@@ -34,7 +35,9 @@ EVENTS_PER_SLICE: Final = 500
 EVENTS_PER_PAGE_MAX: Final = 16_384
 ITEMS_PER_PAGE_MAX: Final = 2048
 _HEAVY_ROWS: Final = 64
+_PACKED_ROWS_MIN: Final = 4
 
+_AS_STORED: Final = [name for name in TransferColumns.__struct_fields__ if name in Movement.__struct_fields__]
 _LINKED: Final = int(TransferFlag.LINKED)
 _IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
 _KINDS: Final[dict[int, tuple[str, PendingStatus]]] = {
@@ -145,7 +148,7 @@ class Changes:
 
     def page(
         self, at: Position, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
-    ) -> Slices[ChangePage]:
+    ) -> Slices[PackedPage]:
         """The events from this position on, all of one lineage. prefix: of the accounts to show.
 
         since: skip those before the first one of this time. While there is none, the page's cursor ends with it.
@@ -154,10 +157,10 @@ class Changes:
         page = _Page(self, at, lineage=lineage, prefix=prefix)
         chains: _Chains | None = None
         limit, last = min(limit, ITEMS_PER_PAGE_MAX), sum(at) + EVENTS_PER_PAGE_MAX
-        while len(page.items) < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
+        while page.count < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
             if self.is_end(page.at) or page.at == end:
                 break
-            room = min(limit - len(page.items), last - sum(page.at))
+            room = min(limit - page.count, last - sum(page.at))
             if chains is None and page.at.row < self.extent.row:
                 # Rows with much metadata fill a page soon, and the rest would be read in vain.
                 count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
@@ -167,14 +170,16 @@ class Changes:
             else:
                 stop = min(self._next_account_row(page.at), (end or self.extent).row)
                 stop = min(stop, page.reach(chains, room, since)) if stop > page.at.row + 1 else stop
-                yield from page.add_rows(chains, chains.end_of(max(page.at.row, stop - 1)))
+                yield from page.add_rows(chains, chains.end_of(max(page.at.row, stop - 1)), packs=not (prefix or since))
                 chains = chains if page.at.row < chains.ends[-1] else None
             if since and page.items and page.items[-1].time >= since:
                 since = 0
             elif since:
                 page.items.clear()
         cursor = lineages.cursor_at(page.at)
-        return ChangePage(page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at))
+        return PackedPage(
+            page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at), columns=page.columns
+        )
 
     def _chains(self, first: int, count: int, prefix: str) -> Slices[_Chains]:
         """About so many rows from this one on, with at least one whole chain."""
@@ -242,6 +247,12 @@ class _Page:
         self._changes = changes
         self.at, self.size = at, 0
         self.items: list[Change] = []
+        self.columns: list[TransferColumns] = []
+        self._packed_count = 0
+
+    @property
+    def count(self) -> int:
+        return len(self.items) + self._packed_count
 
     @property
     def cursor(self) -> str:
@@ -284,8 +295,8 @@ class _Page:
             room = min(room, _HEAVY_ROWS)  # They bring the metadata of their holds.
         return self.at.row + min(room, bisect_left(sizes, METADATA_PER_PAGE_MAX - self.size) + 1)
 
-    def add_rows(self, chains: _Chains, last: int) -> Slices[None]:
-        """Adds those before this row, which ends a chain."""
+    def add_rows(self, chains: _Chains, last: int, *, packs: bool) -> Slices[None]:
+        """Adds those before this row, which ends a chain. packs: they may go into `columns`."""
         count, before = len(self.items), self._sequence - self.at.row + 1
         while self.at.row < last:
             stop = min(last, self.at.row + EVENTS_PER_SLICE)
@@ -293,7 +304,11 @@ class _Page:
             if self._prefix:
                 are_shown = chains.are_shown[self.at.row - chains.first : stop - chains.first]
                 rows = BalancedColumns([*compress(cells, are_shown)] for cells in rows.all)
-            self.items += yield from self._events(rows)
+            if packs and len(rows) >= _PACKED_ROWS_MIN and self._are_transfers(rows):
+                self.columns.append(self._moves(rows))
+                self._packed_count += len(rows)
+            else:
+                self.items += yield from self._events(rows)
             self.size += sum(map(len, rows["metadata"]))
             self.at = Position(stop, self.at.account)
             if stop < last:
@@ -304,9 +319,15 @@ class _Page:
                 if end != following and self.items[place].is_linked:
                     self.items[place] = replace(self.items[place], is_linked=False)
 
+    def _are_transfers(self, rows: BalancedColumns) -> bool:
+        return {NOTE, EXPIRY}.isdisjoint(rows["flags"]) and self._accounts.rows.get(ACTS, -1) not in rows["debit"]
+
     def _events(self, columns: BalancedColumns) -> Slices[list[Change]]:
-        moves, acts = self._moves(columns), self._accounts.rows.get(ACTS)
-        if {NOTE, EXPIRY}.isdisjoint(columns["flags"]) and (acts is None or acts not in columns["debit"]):
+        moves, acts = self._moves(columns).changes(), self._accounts.rows.get(ACTS)
+        for move in moves if self._prefix else ():
+            for hidden in [name for name in move.balances if not is_shown(name, self._prefix)]:
+                del move.balances[hidden]
+        if self._are_transfers(columns):
             return moves
         rows, events = columns.rows(), list[Change | None]()
         expired = [row.movement.target_id for row in rows if row.movement.flags == EXPIRY]
@@ -359,26 +380,22 @@ class _Page:
             currency=now.currency,
         )
 
-    def _moves(self, rows: BalancedColumns) -> list[Change]:
+    def _moves(self, rows: BalancedColumns) -> TransferColumns:
         """The event of each row, if it is a transfer. For other rows it has the sequence and the cursor."""
-        ids, times, callers, flags = rows["id"], rows["timestamp"], rows["caller"], rows["flags"]
         names, currencies = self._accounts.ids, self._accounts.currencies
-        debits, credits = [names[one] for one in rows["debit"]], [names[one] for one in rows["credit"]]
-        kinds = [_KINDS[bits & KINDS] for bits in flags]
-        records = map(
-            TransferRecord,
-            *(ids, debits, credits, rows["amount"], [currencies[one] for one in rows["debit"]], rows["code"]),
-            *(rows["reference"], flags, rows["target_id"], rows["timeout_s"], times, [status for _, status in kinds]),
-            *([pairs_of(text) if text else {} for text in rows["metadata"]], callers, rows["transaction_id"]),
-        )
-        debited, credited = (map(BalanceRecord, times, *side, ids) for side in (rows.all[-8:-4], rows.all[-4:]))
-        sides = zip(debits, debited, credits, credited, strict=True)
-        balances = [{debit: dr, credit: cr} for debit, dr, credit, cr in sides]
-        if prefix := self._prefix:
-            balances = [{name: one for name, one in both.items() if is_shown(name, prefix)} for both in balances]
         before, head, tail = self._sequence - self.at.row + 1, f"{self._lineage}-", f"-{self.at.account}"
-        places = [row + before for row in rows["row"]], [f"{head}{row + 1}{tail}" for row in rows["row"]]
-        return list(map(Change, *places, [kind for kind, _ in kinds], times, callers, records, balances, _links(rows)))
+        return TransferColumns(
+            sequence=[row + before for row in rows["row"]],
+            cursor=[f"{head}{row + 1}{tail}" for row in rows["row"]],
+            kind=[_KINDS[bits & KINDS][0] for bits in rows["flags"]],
+            is_linked=_links(rows),
+            debit_account=[names[one] for one in rows["debit"]],
+            credit_account=[names[one] for one in rows["credit"]],
+            currency=[currencies[one] for one in rows["debit"]],
+            by=rows["caller"],
+            balances=rows.all[-8:],
+            **{name: rows[name] for name in _AS_STORED},
+        )
 
     def _transaction(
         self, note: Movement, move: Change, legs: Sequence[BalancedRow], records: Sequence[TransferRecord]

@@ -32,6 +32,7 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.packed import PackedPage
 from raftpay.ledger.types import Right, Step, Unsigned
 from raftpay.operations.recovery import EpochInfo as EpochInfo
 from raftpay.operations.recovery import FollowingInfo as FollowingInfo
@@ -169,6 +170,10 @@ class ChangesAfter(Question, frozen=True):
     after: str = "start"
     limit: Annotated[int, Meta(ge=1, le=QUERY_LIMIT_MAX)] = 1000
     wait_s: Annotated[float, Meta(ge=0, le=10)] = 0.0
+
+
+class PackedAfter(ChangesAfter, frozen=True):
+    """The same."""
 
 
 class DigestAt(Request, frozen=True):
@@ -412,6 +417,7 @@ class Operations:
         Role.READER,
         "The events after a cursor, `start`, `end` or `@NANOSECONDS`. Waits up to 10 s.",
     )
+    packed_changes = Query(PackedAfter, PackedPage, Role.READER, "The same with transfers as columns, which is faster.")
     trial_balance = Query(
         Question, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."
     )

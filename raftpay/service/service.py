@@ -337,6 +337,7 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
         lambda ledger, at, q: ledger.queries.list_accounts(q.query, is_limited=bool(at.prefix)), _in("query.prefix")
     ),
     Operations.changes: Entry(lambda s, *a: s.tails.submit(*a), _NONE, _changes),
+    Operations.packed_changes: Entry(lambda s, *a: s.tails.submit(*a), _NONE, _changes),
     Operations.trial_balance: _query(_trial_balance, _ALL),
     Operations.state_digest: Entry(Service._state_digest, _NONE),
     Operations.status: Entry(Service._status, _NONE),

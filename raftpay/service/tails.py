@@ -16,7 +16,7 @@ from raftpay.errors import CursorLost, NotCommitted, Rejected
 from raftpay.ledger import TIME_MAX, ChangePage, Ledger
 from raftpay.ledger.cursors import Lineages, Position, try_position
 from raftpay.ledger.slices import Slices
-from raftpay.operations import ChangesAfter
+from raftpay.operations import ChangesAfter, PackedAfter
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call
@@ -52,7 +52,8 @@ def changes_after(
         page = yield from ledger.changes.page(
             position, limit=asked.limit, lineages=lineages, prefix=prefix, since=since
         )
-        return replace(page, losses=losses, is_copy=epoch.is_copy)
+        page = replace(page, losses=losses, is_copy=epoch.is_copy)
+        return page if isinstance(asked, PackedAfter) else page.unpacked()
     if after == "end":
         raise Rejected(
             "the end of the events is not known while a node has an older release: upgrade all nodes, then wait ten "

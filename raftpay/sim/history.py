@@ -271,7 +271,7 @@ _decode_response = msgspec.msgpack.Decoder(RpcResponse).decode
 def _ask_again(ledger: Ledger, question: Question, epoch: Epoch) -> bytes:
     """The encoded answer of this ledger, with cursors of that epoch."""
     setting, lineage = Setting(question.index), epoch.lineage
-    if question.operation is Operations.changes:
+    if question.operation in (Operations.changes, Operations.packed_changes):
         page = Operations.changes.reply_decoder.decode(_decode_response(question.response).result)
         setting = Setting(question.index, epoch, epoch.lineage or int(lineage_of(page.cursor), 16))
     ask = ENTRIES[question.operation].answer

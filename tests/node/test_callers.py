@@ -23,6 +23,7 @@ READING = WATCHING | {
     "trial_balance",
     "units",
     "changes",
+    "packed_changes",
     "report_relay",
     "lookup_transactions",
     "lookup_refusals",

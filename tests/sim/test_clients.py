@@ -82,14 +82,14 @@ def test_payers_ask_every_question_about_the_books() -> None:
         asyncio.run(questions.draw()(Recorder()))
 
     # Admins ask for the access list (acts.py); applications.py and readers.py ask for the rest.
-    assert asked | {"list_access", "changes", "lookup_transactions", "lookup_refusals"} == {
+    assert asked | {"list_access", "units", "changes", "packed_changes", "lookup_transactions", "lookup_refusals"} == {
         name for name, operation in OPERATIONS.items() if operation.is_about_books
     }
 
 
 def test_an_event_that_a_reader_is_not_given_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.sim.applications.SHARE", 1.0)
-    monkeypatch.setattr("raftpay.ledger.changes._Page._transaction", lambda *_: iter(()))
+    monkeypatch.setattr("raftpay.ledger.changes._Page._transaction", lambda *_: None)
 
     assert first_failure(range(3), Plan(0, kinds=())).violation == "the events are those of the log"
 
