@@ -116,6 +116,22 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: clients could not use this standby"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#standby_unusable"
+      - alert: RaftpayRelayStuck
+        expr: >-
+          max by (job) (raftpay_condition{condition="relay_stuck"} == 1)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: an endpoint of the relay is stuck"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#relay_stuck"
+      - alert: RaftpayRelayAbsent
+        expr: >-
+          max by (job) (raftpay_condition{condition="relay_absent"} == 1)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: an endpoint has no relay"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#relay_absent"
       - alert: RaftpayDamage
         expr: >-
           raftpay_damaged > 0

@@ -205,6 +205,24 @@ CONDITIONS: Final = {
         effect="After a switch, programs with the first cluster's certificates may be unable to connect.",
         sign=signs.standby_unusable,
     ),
+    "relay_stuck": HealthCondition(
+        "an endpoint of the relay is stuck",
+        Alert("RelayStuck", "1m"),
+        "`raftpay relay status` names the event and the error. Repair the receiver, then run `raftpay relay resume "
+        "ENDPOINT`. To give up one event: `raftpay relay skip ENDPOINT EVENT`.",
+        when=f"It has stopped, or an event has waited for {signs.RELAY_LAG_S_MAX:g} s.",
+        effect="Payments go on. The receiver's events wait, and none is lost.",
+        sign=signs.relay_stuck,
+    ),
+    "relay_absent": HealthCondition(
+        "an endpoint has no relay",
+        Alert("RelayAbsent", "1m"),
+        "Start a relay with the same file and token, on any host. If the endpoint is retired: `raftpay relay forget "
+        "ENDPOINT`.",
+        when=f"No relay has reported for it in {signs.RELAY_SILENT_S_MAX:g} s.",
+        effect="Payments go on. The receiver's events wait, and none is lost.",
+        sign=signs.relay_absent,
+    ),
     "damage": HealthCondition(
         "{node} has damaged files",
         Alert("Damage", "5m", "raftpay_damaged > 0"),

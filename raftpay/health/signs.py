@@ -4,9 +4,20 @@ The node applies them for its metrics, and the doctor for its findings. Only a l
 because any other node may be out of date.
 """
 
+from typing import Final
+
 from raftpay.health.findings import span
 from raftpay.operations import FollowingInfo, NodeStatus
+from raftpay.operations.relays import EndpointInfo
 from raftpay.times import utc_text
+
+# A second relay takes over in a third of this.
+RELAY_SILENT_S_MAX: Final = 60.0
+RELAY_LAG_S_MAX: Final = 300.0
+
+
+def takes_payments(status: NodeStatus) -> bool:
+    return status.leads and status.epoch.is_open and not status.refusal
 
 
 def refusal(status: NodeStatus) -> str:
@@ -50,6 +61,28 @@ def standby_orphaned(status: NodeStatus) -> str:
 
 def standby_unusable(status: NodeStatus) -> str:
     return "It trusts other CAs than the cluster that it follows" if _following(status).has_other_cas else ""
+
+
+def _endpoints(status: NodeStatus) -> list[EndpointInfo]:
+    """Relays can report only to a ledger that takes writes. A test copy has inherited its endpoints."""
+    return status.relays if takes_payments(status) and not status.epoch.is_copy else []
+
+
+def relay_stuck(status: NodeStatus) -> str:
+    return ". ".join(
+        f"{one.name} {'has stopped' if one.state == 'stopped' else f'is {span(one.lag_s)} behind'}"
+        + (f": {one.error}" if one.error else "")
+        for one in _endpoints(status)
+        if one.state == "stopped" or (one.lag_s > RELAY_LAG_S_MAX and one.silent_s <= RELAY_SILENT_S_MAX)
+    )
+
+
+def relay_absent(status: NodeStatus) -> str:
+    return ". ".join(
+        f"The last report for {one.name} came {span(one.silent_s)} ago, from {one.host}"
+        for one in _endpoints(status)
+        if one.state != "stopped" and one.silent_s > RELAY_SILENT_S_MAX
+    )
 
 
 def client_certificates(status: NodeStatus) -> str:

@@ -8,6 +8,7 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.health.findings import Cause
 from raftpay.health.judge import episodes, in_hindsight, judge
 from raftpay.operations import EpochInfo, ExpiringClient, FollowingInfo, PeerInfo, ScrubInfo, ShippingInfo
+from raftpay.operations.relays import EndpointInfo
 from tests.health.story import START_S, Story
 
 ALL = "n1 n2 n3"
@@ -78,6 +79,10 @@ def standby(story, problem="", **more):
     return story.says(ALL, epoch=CLOSED, following=FollowingInfo("s3://backup", 7, 1, problem, **more))
 
 
+def endpoint(**fields):
+    return [EndpointInfo(id="1", name="webhook.shop", **fields)]
+
+
 # What shows in the nodes' statuses: the condition, the exit code of `status`, and the story. tests/test_prometheus.py
 # gives the metrics of the same stories to promtool.
 REPORTED = [
@@ -98,6 +103,11 @@ REPORTED = [
     ("standby_orphaned", 0, lambda s: standby(s, "replaced", is_orphaned=True)),
     ("standby_unusable", 0, lambda s: standby(s, has_other_cas=True)),
     ("client_certificate_expiring", 0, lambda s: s.says(ALL, expiring_clients=[ExpiringClient("admin", 86_400)])),
+    ("relay_stuck", 0, lambda s: s.says(ALL, relays=endpoint(state="stopped", silent_s=90))),
+    ("relay_stuck", 0, lambda s: s.says(ALL, relays=endpoint(state="failing", lag_s=400))),
+    ("relay_absent", 0, lambda s: s.says(ALL, relays=endpoint(state="absent", lag_s=400, silent_s=400))),
+    (None, 0, lambda s: s.says(ALL, relays=endpoint(state="absent", lag_s=25, silent_s=25))),
+    (None, 0, lambda s: s.says(ALL, relays=endpoint(silent_s=400), epoch=EpochInfo(2, is_copy=True))),
     (None, 0, standby),
     (None, 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_open=False, is_copy=True))),
     (None, 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_copy=True, is_admitted=False))),
