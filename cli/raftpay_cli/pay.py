@@ -46,6 +46,12 @@ _LAYOUT_OPTIONS: Final = (
     click.option("--decimal", type=click.Choice([".", ","]), help="The decimal mark, if the amounts do not show it."),
     click.option("--encoding", metavar="NAME", help="The encoding, like windows-1250, if the text does not show it."),
     click.option("--sheet", metavar="NAME", help="The sheet to read, if a workbook has several tables."),
+    click.option(
+        "--hidden",
+        type=click.Choice(["skip", "read"]),
+        help="Leave out a workbook's hidden and filtered rows, or read them and its hidden columns.",
+    ),
+    click.option("--ignore", multiple=True, metavar="COLUMN", help="A column that makes no difference; repeatable."),
     click.option("--complete", is_flag=True, help="The file is whole, although its last line has no line break."),
     click.option(
         "--profile",
@@ -120,7 +126,7 @@ def file_options(function: Callable[..., int]) -> Callable[..., int]:
     "--rest",
     metavar="CODE",
     default="",
-    help="The file was corrected or extended: pay what is left. The list of differences has the CODE.",
+    help="The file was corrected, extended or merged: pay what is left. The list of differences has the CODE.",
 )
 @click.option("--retry-refused", is_flag=True, help="Retry payments that the ledger has refused.")
 @pass_settings
@@ -135,8 +141,8 @@ def pay(settings: Settings, /, file: Path, **given: Any) -> int:
       debit_account, credit_account, amount (like 12.34), currency
       optional: id, code, reference, pending, timeout_s, metadata.KEY
 
-    The same file never pays twice, on whatever machine. If it is unclear what a changed file means, nothing is sent,
-    and you are told what to decide. Lines with new ids are new payments, whatever else they say.
+    The same file never pays twice, on whatever machine. If a file has changed, or shares payments with others of the
+    last 6 days, nothing is sent, and you are told what to decide. Lines with new ids are new payments.
 
     To follow a switch to a standby, give --address for the nodes of both clusters.
     """
@@ -188,7 +194,8 @@ def _options(settings: Settings, file: Path, noun: Noun, given: dict[str, Any]) 
 
 def _layout(given: dict[str, Any]) -> Layout:
     layout = read_profile(given["profile"]) if given["profile"] else Layout()
-    said = {name: given[name] for name in ("decimal", "encoding", "sheet", "complete") if given[name]}
+    said = {name: given[name] for name in ("decimal", "encoding", "sheet", "complete", "hidden") if given[name]}
+    said["ignore"] = (*layout.ignore, *given["ignore"])
     for name in ("map", "set"):
         pairs = [text.partition("=") for text in given[name]]
         for ours, equals, _ in pairs:

@@ -30,7 +30,7 @@ SECTIONS: Final = {
         "account": "Create, show, freeze and limit accounts.",
         "transfer": "Move money; hold, post, void, reverse or show a transfer.",
         "transaction": "Make several transfers under one id, all or none.",
-        "pay": "Pay each line of a CSV file exactly once; safe to rerun.",
+        "pay": "Pay a CSV file, workbook or ISO 20022 message, once.",
         "unit": "Record the decimals of your own units.",
         "history": "Show an account's transfers and the balance after each.",
         "statement": "Print an account statement for a period.",

@@ -17,6 +17,8 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     set: our column -> its value on every line.
     decimal: the mark before the decimals. encoding: a name that Python knows. sheet: of a workbook.
     complete: the file is whole, although its last line has no line break.
+    ignore: columns that make no difference; ignore_columns: none does that is not used.
+    hidden: what to do with the hidden rows of a workbook.
     """
 
     map: dict[str, str | int] = {}
@@ -26,11 +28,20 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sheet: str = ""
     complete: bool = False
     ignore_columns: bool = False
+    ignore: tuple[str, ...] = ()
+    hidden: Literal["", "skip", "read"] = ""
 
     @property
     def meaning(self) -> str:
         """What makes other payments of the same bytes, as text; "" if nothing does."""
-        said = (self.map, self.set, self.decimal, self.encoding, self.sheet)
+        said = (
+            self.map,
+            self.set,
+            self.decimal,
+            self.encoding,
+            self.sheet,
+            *(["skip"] if self.hidden == "skip" else []),
+        )
         return msgspec.json.encode(said, order="sorted").decode() if any(said) else ""
 
     def check(self) -> None:

@@ -315,8 +315,7 @@ class PayRun:
         options, summary = self._options, self.summary
         certificate = "" if options.certificate is None else str(options.certificate)
         noun = MESSAGE if self._message else options.noun.value
-        # Releases that recorded no sketch took a workbook's references as they are stored, not as they are shown.
-        may_differ = bool(opened.run and (opened.run.listed or not (opened.run.sketch or opened.run.adopted)))
+        may_differ = bool(opened.run and opened.run.listed)
         start = Start(noun, list(options.addresses), opened.since, options.is_retry, certificate, may_differ)
         loop = asyncio.get_running_loop()
         self._started_at = self._answered_at = loop.time()

@@ -6,9 +6,12 @@ from typing import Final
 from raftpay import money
 from raftpay.money import written
 from raftpay.payments.formats.columns import MINOR, Columns
-from raftpay.payments.formats.survey import REST_OF_AMOUNT, Number, Survey
+from raftpay.payments.formats.shown import Number, check_amount, without_noise
+from raftpay.payments.formats.survey import REST_OF_AMOUNT, Survey
 from raftpay.payments.options import PayOptions
 
+# Text with so many digits was written from a float.
+_FLOAT_DIGITS: Final = 15
 _WHOLE: Final = re.compile(r"[^0-9.,]*[0-9]+(\.[0-9]{3})*").fullmatch
 
 
@@ -44,12 +47,17 @@ class Amounts:
                 "list writes what is to be paid with a minus: --map amount=-COLUMN"
             )
         mark = self.mark_of(cell, found, currency)
+        kept = 0 if columns.amount == MINOR else places
+        amount = written.plain(found, mark, currency, kept)
+        if isinstance(cell, Number) or len(amount) > _FLOAT_DIGITS:
+            amount = without_noise(amount, kept)
+        if isinstance(cell, Number):
+            check_amount(cell, amount.removeprefix("-"), currency)
         if columns.amount != MINOR:
-            return written.plain(found, mark, currency, places)
-        minor = written.plain(found, mark, currency, 0)
-        if not minor.isdigit() or found.unit:
+            return amount
+        if not amount.isdigit() or found.unit:
             raise money.AmountError(f"{cell!r} is not a whole number of minor units")
-        return money.format(int(minor), currency, exponent=places)
+        return money.format(int(amount), currency, exponent=places)
 
     def mark_of(self, cell: str, found: written.Written, currency: str) -> str:
         """The decimal mark with which to read the cell. Raises AmountError."""

@@ -1,7 +1,7 @@
-"""A program that reads a workbook on stdin and writes its visible sheets to stdout, as lines of JSON.
+"""A program that reads a workbook on stdin and writes its sheets to stdout, as lines of JSON.
 
-A sheet is its name, then [row number, cells] for each row that is not empty. A number is a list of its digits, so that
-it can be told from text. workbook.py runs this file in a process of its own, because the library holds a sheet in
+A sheet is an object, then [row number, is hidden, cells] for each row that is not empty. A cell is its text, or else
+[is a number, held, shown, flaw]. workbook.py runs this in a process of its own, because the library holds a sheet in
 memory as a rectangle: two cells in opposite corners would take all memory, and end the process that reads them.
 """
 
@@ -13,8 +13,13 @@ import re
 import resource
 import sys
 import zipfile
+from collections.abc import Iterable, Sequence
 from decimal import Decimal
+from itertools import zip_longest
 from typing import BinaryIO, Final
+
+from raftpay.payments.formats.looks import looks_of
+from raftpay.payments.formats.looks.sheet import ERROR, UNCALCULATED, Look
 
 MEMORY_BYTES_MAX: Final = 448 * 2**20
 CPU_S_MAX: Final = 60
@@ -23,14 +28,28 @@ _DIGITS: Final = 15
 _ERROR: Final = re.compile(rb'(<(?:\w+:)?c [^<>]*\bt=)"e"')
 
 
-def _cell(value: object) -> str | list[str]:
+def _cell(value: object, look: Look, row: int, column: int, flaw: str) -> str | tuple[bool, str, str, str]:
     if isinstance(value, bool):
-        return str(value).lower()
+        value = str(value).lower()
     if isinstance(value, int | float):
-        shown = f"{value:.{_DIGITS}G}"
-        # A longer number has lost its last digits, and keeps the form that says so.
-        return [shown if abs(value) >= 10**_DIGITS else f"{Decimal(shown):f}"]
-    return value.isoformat() if isinstance(value, datetime.date) else str(value)
+        held = f"{value:.{_DIGITS}G}"
+        if not abs(value) < 10**_DIGITS:
+            # A longer number has lost its last digits, and keeps the form that says so.
+            return True, held, held, flaw
+        held = f"{Decimal(held):f}"
+        return True, held, look.shown(row, column, held), flaw
+    text = value.isoformat() if isinstance(value, datetime.date) else str(value)
+    return (False, text, text, flaw) if flaw else text
+
+
+def _write_rows(rows: Iterable[Sequence[object]], first_column: int, look: Look) -> None:
+    """To the library, a formula without a result is an empty cell, which may lie outside of its rectangle."""
+    for number, (found, _) in enumerate(zip_longest(rows, range(max(look.flaws, default=-1) + 1))):
+        row, flaws = found or (), look.flaws.get(number, {})
+        if row.count("") < len(row) or {ERROR, UNCALCULATED} & set(flaws.values()):
+            row = [*[""] * first_column, *row, *[""] * (max(flaws, default=0) + 1 - first_column - len(row))]
+            cells = [_cell(value, look, number, at, flaws.get(at, "")) for at, value in enumerate(row)]
+            sys.stdout.write(json.dumps([number + 1, number in look.hidden_rows, cells]) + "\n")
 
 
 def _with_errors_as_text(file: BinaryIO) -> BinaryIO:
@@ -57,16 +76,14 @@ def main() -> None:
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(limit, (most, most))
     book = CalamineWorkbook.from_filelike(_with_errors_as_text(sys.stdin.buffer))
-    for about in book.sheets_metadata:
-        if about.typ != SheetTypeEnum.WorkSheet or about.visible != SheetVisibleEnum.Visible:
+    for about, look in zip(book.sheets_metadata, looks_of(sys.stdin.buffer), strict=True):
+        if about.typ != SheetTypeEnum.WorkSheet:
             continue
-        sheet = book.get_sheet_by_name(about.name)
-        if sheet.start is None:
-            continue
-        sys.stdout.write(json.dumps(about.name) + "\n")
-        for number, row in enumerate(sheet.iter_rows(), 1):
-            if row.count("") < len(row):
-                sys.stdout.write(json.dumps([number, [""] * sheet.start[1] + list(map(_cell, row))]) + "\n")
+        if about.visible != SheetVisibleEnum.Visible:
+            sys.stdout.write(json.dumps({"name": about.name, "is_hidden": True}) + "\n")
+        elif (sheet := book.get_sheet_by_name(about.name)).start is not None:
+            sys.stdout.write(json.dumps({"name": about.name, "hidden_columns": list(look.hidden_columns)}) + "\n")
+            _write_rows(sheet.iter_rows(), sheet.start[1], look)
 
 
 if __name__ == "__main__":

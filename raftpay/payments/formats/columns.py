@@ -25,7 +25,7 @@ _UNIT_IN_NAME: Final = re.compile(
     r"(.+?)[ _]*(?:[(\[\uff08] *(?:in )?([^)\]\uff09]+?) *[)\]\uff09]|[ _](?:in )?(\S{1,3}))"
 )
 _LIKE_ACCOUNT: Final = re.compile("[0-9]{6}|@")
-_OPTIONAL: Final = re.compile(r"\((?:optional|required)\)", re.IGNORECASE)
+_OPTIONAL: Final = re.compile(r"\((?:optional|required|deprecated)\)", re.IGNORECASE)
 
 
 @dataclass(slots=True)
@@ -201,7 +201,8 @@ def check_header(columns: Columns, options: PayOptions) -> None:
     for name, theirs in layout.map.items():
         if name not in columns.places:
             raise ConfigError(f"{where}: --map {name}={theirs}, but the header has only {_listed(columns)}")
-    told = [name for name in columns.unused if key(_name_and_unit(name)[0]) in headers.OF_STATEMENTS]
+    unused = [name for name in columns.unused if key(name) not in map(key, layout.ignore)]
+    told = [name for name in unused if key(_name_and_unit(name)[0]) in headers.OF_STATEMENTS]
     is_vouched = columns.is_documented or columns.amount in layout.map or options.noun is Noun.ACCOUNTS
     if told and not is_vouched:
         raise ConfigError(
@@ -221,7 +222,7 @@ def check_header(columns: Columns, options: PayOptions) -> None:
         option = shlex.quote(f"amount={columns.rivals[0]}")
         raise ConfigError(f"{where}: {' and '.join(columns.rivals)} could each be the amount. Choose: --map {option}")
     if not (options.may_ignore_columns or layout.ignore_columns):
-        _check_unused(columns, options, where)
+        _check_unused(columns, unused, options, where)
 
 
 def lacking(columns: Columns, options: PayOptions) -> ConfigError:
@@ -238,23 +239,25 @@ def _listed(columns: Columns) -> str:
     return ", ".join(name.strip()[:40] for name in columns.names[:20])
 
 
-def _check_unused(columns: Columns, options: PayOptions, where: str) -> None:
+def _check_unused(columns: Columns, unused: Sequence[str], options: PayOptions, where: str) -> None:
     """A column that is ignored by mistake, such as a misspelt `pending`, changes what is paid."""
     form = columns.form
     aliases = headers.ACCOUNTS if options.noun is Noun.ACCOUNTS else headers.PAYMENTS
-    for name in columns.unused:
+    # With --map and no list of what to ignore, other columns are judged by their cells: see unused.py.
+    is_mapped = options.layout.map and not options.layout.ignore
+    for name in unused:
         its = key(_OPTIONAL.sub("", name))
         meant = [ours for ours, theirs in aliases.items() if its in theirs and ours in _known(form)]
         close = difflib.get_close_matches(
             name.lower(), [each for each in _known(form) if each not in columns.places], 1, 0.75
         )
         is_spare = bool(meant) and not columns.is_documented
-        if its in headers.HARMLESS or is_spare or (options.layout.map and not (close or headers.SCHEDULE.search(its))):
+        if its in headers.HARMLESS or is_spare or (is_mapped and not (close or headers.SCHEDULE.search(its))):
             continue
         hint = f"did you mean {close[0]}? " if close else ""
         use = f"To use it: --map {shlex.quote(f'{meant[0]}={name}')}. " if meant else ""
         raise ConfigError(
             f"{where}: the header has a column {name[:40]!r} that means nothing here: {hint}expected "
-            f"{', '.join(form.required)}, optionally {', '.join(form.optional)}. {use}To ignore such columns: "
-            "--ignore-columns"
+            f"{', '.join(form.required)}, optionally {', '.join(form.optional)}. {use}To ignore it: "
+            f"--ignore {shlex.quote(name)}. To ignore all such columns: --ignore-columns"
         )

@@ -66,7 +66,7 @@ HARMLESS: Final = frozenset(
         "transfer group, Vorname, Nachname, Empfängername, Name des Empfängers, Kontoinhaber, BLZ, Personalnummer, "
         "Strasse, PLZ, Ort, Land, 序号, 姓名, 户名, 收款人, 收款户名, 收款人姓名, 收款人名称, "
         "开户行, 开户银行, 收款银行, 工号, 部门, "
-        "身份证号, 手机号"
+        "身份证号, 手机号, reference number"
     )
 )
 # Only a list of payments that have been made has these.
@@ -80,5 +80,40 @@ OF_STATEMENTS: Final = frozenset(
 )
 # `pay` pays at once, so a person has to say that such a column may be ignored.
 SCHEDULE: Final = re.compile("execut|schedul|due|ausfuehr|faellig|termin|预约")
+# For unused.py. Columns that may have the day of payment, and those that may set some lines apart from the others.
+PAY_DAY: Final = re.compile("^(date|datum|fecha|日期)$|pay|value|valuta|transfer|zahl|ueberweis|paiement|付款|发放")
+STATE: Final = re.compile(
+    "status|statut|estado|状态|sollhaben|debitcredit|creditdebit|借贷|收支|direction|richtung|approved$|freigabe$|freigegeben$"
+    "|^(sh|dc|drcr|crdr|pay|paid|bezahlt|done|erledigt|hold|onhold|skip|blocked|gesperrt|cancell?ed|storno|storniert)$"
+)
+NOT_TO_PAY: Final = frozenset(
+    [
+        "paid",
+        "already paid",
+        "cancelled",
+        "canceled",
+        "void",
+        "voided",
+        "rejected",
+        "declined",
+        "blocked",
+        "on hold",
+        "do not pay",
+        "bezahlt",
+        "storniert",
+        "storno",
+        "gesperrt",
+        "abgelehnt",
+        "nicht zahlen",
+        "payé",
+        "annulé",
+        "pagado",
+        "anulado",
+        "已付款",
+        "已支付",
+        "已取消",
+        "作废",
+    ]
+)
 # A file of PayPal Payouts may have no header.
 PAYPAL: Final = ("Email/Phone", "Amount", "Currency code", "Reference ID", "Note to recipient", "Recipient wallet")

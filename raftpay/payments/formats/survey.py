@@ -9,6 +9,7 @@ from raftpay import money
 from raftpay.money import written
 from raftpay.payments.formats.columns import Columns
 from raftpay.payments.formats.records import Record
+from raftpay.payments.formats.shown import Number
 
 # More totals rows and notes than this are left to be malformed lines.
 _ASIDE_MAX: Final = 10_000
@@ -18,6 +19,11 @@ _TOTAL: Final = re.compile(
     r"|insgesamt|итого)(?:[ :(].*)?|[合总小共] *计.*|[合總]計.*",
     re.IGNORECASE,
 ).fullmatch
+# Also as a spreadsheet labels the rows that it inserts: "Ann Total".
+_SUBTOTAL: Final = re.compile(
+    r"\b(?:(?:sub|grand )?totals?|totale|totaal|sum|(?:gesamt|zwischen|teil)?(?:summe|ergebnis)|gesamt|итого?)\b"
+    r"|[合总小]计|汇总"
+).findall
 _LIKE_DATA: Final = re.compile(
     r"[;|\t]|[0-9][.,][0-9]{2}(?![0-9.])|[A-Z]{3}\b.*[0-9]|[0-9] *[A-Z]{3}\b"
     rf"|[0-9] *(?i:{'|'.join(money.EXPONENTS)})\b"
@@ -26,10 +32,10 @@ _LIKE_DATA: Final = re.compile(
 REST_OF_AMOUNT: Final = re.compile(r"[0-9]{1,2}|[0-9]{3}(\.[0-9]+)?").fullmatch
 
 
-class Number(str):
-    """A cell of a workbook that holds a number. Its decimal mark is a point, whatever is shown."""
-
-    __slots__ = ()
+def _is_labelled(record: Record, above: Record) -> bool:
+    """A payee called Total Ltd has that name in the row above too."""
+    words = _SUBTOTAL(" ".join(record.fields).lower())
+    return bool(words) and words != _SUBTOTAL(" ".join(above.fields).lower())
 
 
 class Survey:
@@ -37,6 +43,7 @@ class Survey:
 
     has_thousandths: one of them has three decimals.
     aside: line -> the amount of a totals row, or None for a row that says nothing: a note, or the header again.
+    labelled: the lines that repeat the payee above them and have a word like subtotal.
     widths: the numbers of fields that rows have. last: the last row.
     has_numbers_beside: the column after the amount has numbers that cannot be a part of it.
     has_fractions, has_units, has_ids: some amount has decimals; a currency sign; some line has an id.
@@ -46,8 +53,9 @@ class Survey:
         self._columns = columns
         self.marks = Counter[str]()
         self.aside: dict[int, str | None] = {}
+        self.labelled = set[int]()
         self.widths = set[int]()
-        self.last = Record(0, [])
+        self.last = self._before = Record(0, [])
         self.has_thousandths = self.has_numbers_beside = self.has_fractions = False
         self.has_units = self.has_ids = False
         # Rows that are set aside only if no payment follows.
@@ -61,8 +69,9 @@ class Survey:
         parties = [places[name] for name in ("debit_account", "credit_account") if name in places]
         one, other = (parties[0], parties[-1]) if parties else (places["id"], places["id"])
         width, is_paired = max(one, other, amount or 0) + 1, one != other
+        payee = None
         for record in rows:
-            self.last, fields = record, record.fields
+            self._before, self.last, fields = self.last, record, record.fields
             # The common row comes first: both accounts are there, and its amount is like 12.34.
             is_common = is_paired and len(fields) >= width and fields[one].strip() and fields[other].strip()
             if is_common and _CENTS(fields[amount or 0]) and type(fields[amount or 0]) is str:
@@ -73,6 +82,10 @@ class Survey:
                 self._see(fields[amount])
             if self._trailing:
                 self._trailing.clear()
+            if len(fields) >= width:
+                if fields[other] == payee and _is_labelled(record, self._before):
+                    self.labelled.add(record.line)
+                payee = fields[other]
             self.widths.add(len(fields))
             if given_id is not None and not self.has_ids:
                 self.has_ids = given_id < len(fields) and bool(fields[given_id].strip())
@@ -125,7 +138,15 @@ class Survey:
                 self.aside[record.line] = (own or numbers)[0]
                 return True
         others = [cell for at, cell in enumerate(cells) if cell and at != place and cell.upper() not in money.EXPONENTS]
-        if not others and self.widths and place < len(cells) and written.split(cells[place]):
+        # BOB is a currency, and bob a payee.
+        above = {
+            *self._before.fields[:payee],
+            *self._before.fields[payee + 1 :],
+            self._columns.unit,
+            *self._columns.values.values(),
+        }
+        has_payee = labels is not cells and cells[payee].upper() not in map(written.currency_code, above)
+        if not (others or has_payee) and self.widths and place < len(cells) and written.split(cells[place]):
             self._trailing[record.line] = record.fields[place]
             return True
         return False

@@ -19,14 +19,16 @@ from raftpay.payments.formats.columns import MINOR, Columns, check_header, find_
 from raftpay.payments.formats.encodings import encoding_of
 from raftpay.payments.formats.headers import key
 from raftpay.payments.formats.records import Record, Text
+from raftpay.payments.formats.shown import text_of
 from raftpay.payments.formats.source import Source
 from raftpay.payments.formats.survey import Survey
-from raftpay.payments.formats.totals import check_totals
+from raftpay.payments.formats.totals import check_totals, find_subtotals
+from raftpay.payments.formats.unused import check_unused
 from raftpay.payments.forms import Form, LineError, is_metadata_column, malformed
 from raftpay.payments.ids import digest
 from raftpay.payments.kept import Copy
 from raftpay.payments.lines import Line, Rejection
-from raftpay.payments.options import PayOptions
+from raftpay.payments.options import Noun, PayOptions
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "bars"}
 _IDS: Final = ("id", "debit_account", "credit_account")
@@ -36,6 +38,10 @@ _TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')
 # Only a row with one of these needs a look at each of its cells.
 _SUSPECT: Final = re.compile("['\"\r\n+]").search
 _CENTS: Final = re.compile(r"[0-9]+\.[0-9][0-9]").fullmatch
+_SUBTOTAL: Final = (
+    "it is called a total and adds up the lines above it, but has a payee. If it is a total, empty that cell; if it is "
+    "a payment, move it to the top"
+)
 
 
 def open_text(copy: Copy, options: PayOptions) -> "Table":
@@ -73,7 +79,11 @@ class Table(Source):
         self._check_titles()
         self._check_end()
         self._check_units()
-        totals = check_totals(str(options.path), columns, survey, self._amounts, self._rows())
+        if options.noun is Noun.PAYMENTS:
+            check_unused(columns, (row for row in self._rows() if row.line not in survey.aside), options)
+        self._subtotals = find_subtotals(columns, survey, self._amounts, self._rows())
+        rows = (row for row in self._rows() if row.line not in self._subtotals)
+        totals = check_totals(str(options.path), columns, survey, self._amounts, rows)
         self.understood = [*self._described(), *totals]
 
     @property
@@ -100,12 +110,13 @@ class Table(Source):
         return dropwhile(lambda record: record.line <= self._columns.line, self._columns.rows)
 
     def read(self, form: Form) -> Iterator[Line]:
-        aside = {} if self._is_plain else self._survey.aside
+        aside, subtotals = ({}, set()) if self._is_plain else (self._survey.aside, self._subtotals)
         columns = self._columns
         places, width, amount = list(columns.places.items()), len(columns.names), columns.amount
         nameless = [place for place, name in enumerate(columns.names) if not name.strip()]
         nameless = [place for place in nameless if place not in columns.places.values()]
         is_plain = self._amounts.is_plain and not (columns.values or "source_currency" in columns.places)
+        is_plain &= self._text is not None
         for line, cells, problem, _ in self._rows():
             if line in aside:
                 continue
@@ -116,8 +127,9 @@ class Table(Source):
                     cells = self._fitted(cells, problem, nameless)
                 fields = {name: cells[place] for name, place in places}
                 if not self._text:
-                    # Only for an amount does it matter that its cell is a Number, which cannot be sent.
-                    fields = {name: cell if name == amount else str(cell) for name, cell in fields.items()}
+                    fields = {name: text_of(name, cell, is_amount=name == amount) for name, cell in fields.items()}
+                if line in subtotals:
+                    raise malformed(_SUBTOTAL)
                 if _SUSPECT("".join(cells)):
                     self._undress(fields, cells)
                 # The documented form, in a currency with cents, is by far the most frequent.

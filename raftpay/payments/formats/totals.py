@@ -10,6 +10,7 @@ from raftpay.money import written
 from raftpay.payments.formats.amounts import Amounts
 from raftpay.payments.formats.columns import Columns
 from raftpay.payments.formats.records import Record
+from raftpay.payments.formats.shown import Number
 from raftpay.payments.formats.survey import Survey
 
 
@@ -32,16 +33,39 @@ def check_totals(name: str, columns: Columns, survey: Survey, amounts: Amounts, 
             named = [each for each in re.findall(r"\b[A-Z]{3}\b", " ".join(cells).upper()) if each in overall]
             unit = named[0] if named else ""
             if is_complete:
-                _check(
-                    f"{name}, line {line}", totals[line], amounts, overall.get(unit, Decimal()), section.pop(unit, None)
-                )
+                sums = [overall.get(unit, Decimal()), *([section.pop(unit)] if unit in section else [])]
+                places = max((amounts.places(each) for each in overall if each), default=3)
+                _check(f"{name}, line {line}", totals[line], amounts, sums, places)
         elif line not in survey.aside:
             value = _value(amounts, fields.get(columns.amount, ""), currency)
             is_complete &= value is not None or (columns.amount == "overdraft_limit" and not fields.get(columns.amount))
-            for sums in (overall, section):
+            for each in (overall, section):
                 for unit in {"", currency}:
-                    sums[unit] = sums.get(unit, Decimal()) + (value or 0)
+                    each[unit] = each.get(unit, Decimal()) + (value or 0)
     return [f"the total in line {', '.join(map(str, list(totals)[:5]))} agrees"] if is_complete else []
+
+
+def find_subtotals(columns: Columns, survey: Survey, amounts: Amounts, rows: Iterable[Record]) -> set[int]:
+    """The labelled lines that add up those above them: all, those since the last, or those of their payee."""
+    found, payee = set[int](), ""
+    overall = section = of_payee = Decimal()
+    for line, cells, _, _ in rows if survey.labelled else ():
+        fields = {ours: cells[place] for ours, place in columns.places.items() if place < len(cells)}
+        currency = written.currency_code(fields.get("currency") or columns.values.get("currency", ""))
+        value = _value(amounts, fields.get(columns.amount, ""), currency) or Decimal()
+        is_sum = any(_agree(value, each, amounts.places(currency)) for each in (overall, section, of_payee))
+        if line in survey.labelled and value and is_sum:
+            found.add(line)
+            section = of_payee = Decimal()
+        elif line not in survey.aside:
+            of_payee = value + (of_payee if fields.get("credit_account", "") == payee else 0)
+            overall, section, payee = overall + value, section + value, fields.get("credit_account", "")
+    return found
+
+
+def _agree(said: Decimal, exact: Decimal, places: int) -> bool:
+    """A sum of many floats has noise in its last digits. That never excuses half a minor unit."""
+    return abs(said - exact) <= max(exact / 10**15, min(exact / 10**9, Decimal("0.4").scaleb(-places)))
 
 
 def _value(amounts: Amounts, cell: str, currency: str) -> Decimal | None:
@@ -52,15 +76,13 @@ def _value(amounts: Amounts, cell: str, currency: str) -> Decimal | None:
         return None
 
 
-def _check(where: str, cell: str, amounts: Amounts, overall: Decimal, section: Decimal | None) -> None:
+def _check(where: str, cell: str, amounts: Amounts, sums: list[Decimal], places: int) -> None:
     found = written.split(cell)
     assert found is not None
-    mark = "." if type(cell) is not str else amounts.mark
+    mark = "." if isinstance(cell, Number) else amounts.mark
     said = [found.readings[mark]] if mark in found.readings else found.readings.values()
-    # A sum that a program made of floats has noise in its last digits.
-    sums = [each for each in (overall, section) if each is not None]
-    if not any(abs(Decimal(one) - each) <= each / 10**15 for one in said for each in sums):
+    if not any(_agree(Decimal(one), each, places) for one in said for each in sums):
         raise ConfigError(
             f"{where}: the total is {cell.strip()}, but the lines above it add up to "
-            f"{overall}. Nothing was sent. A line may be missing or altered: correct it, or the total"
+            f"{sums[0]}. Nothing was sent. A line may be missing or altered: correct it, or the total"
         )

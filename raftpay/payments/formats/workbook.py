@@ -3,17 +3,20 @@
 import subprocess
 import sys
 import zipfile
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
 from typing import BinaryIO, Final
 
 import msgspec
 
 from raftpay.errors import ConfigError
+from raftpay.money import written
 from raftpay.payments.formats import cells
-from raftpay.payments.formats.columns import find_header
+from raftpay.payments.formats.columns import TITLE_ROWS_MAX, Columns, find_header
+from raftpay.payments.formats.looks.sheet import UNCALCULATED
 from raftpay.payments.formats.records import Record
-from raftpay.payments.formats.survey import Number
+from raftpay.payments.formats.shown import Cell, Number
 from raftpay.payments.formats.table import Table
 from raftpay.payments.kept import Copy
 from raftpay.payments.options import PayOptions
@@ -22,7 +25,7 @@ UNPACKED_BYTES_MAX: Final = 256 * 2**20
 
 _ZIP: Final = b"PK\x03\x04"
 _OLE: Final = b"\xd0\xcf\x11\xe0"
-_ROW: Final = msgspec.json.Decoder(tuple[int, list[str | tuple[str]]])
+_ROW: Final = msgspec.json.Decoder(tuple[int, bool, list[str | tuple[bool, str, str, str]]])
 
 
 def is_workbook(head: bytes) -> bool:
@@ -35,36 +38,105 @@ class _Sheet:
 
     file: BinaryIO
     start: int
+    name: str
+    is_hidden: bool = False
+    hidden_columns: Sequence[int] = ()
+    # Hidden rows below this line are left out; None for none.
+    skips_after: int | None = None
 
     def __iter__(self) -> Iterator[Record]:
+        for record, is_hidden in self.rows():
+            if not is_hidden or self.skips_after is None or record.line <= self.skips_after:
+                yield record
+
+    def rows(self) -> Iterator[tuple[Record, bool]]:
+        """Each with whether it is hidden."""
         position = self.start
         while self.file.seek(position) and (data := self.file.readline()).startswith(b"["):
             position += len(data)
-            line, row = _ROW.decode(data)
-            fields = [cell if isinstance(cell, str) else Number(cell[0]) for cell in row]
-            if "".join(fields).strip():
-                yield Record(line, fields)
+            line, is_hidden, row = _ROW.decode(data)
+            fields = [cell if isinstance(cell, str) else (Number if cell[0] else Cell)(*cell[1:]) for cell in row]
+            if any(cell.strip() or isinstance(cell, Cell) for cell in fields):
+                yield Record(line, fields), is_hidden
 
 
 def open_workbook(copy: Copy, options: PayOptions) -> Table:
     """The one sheet that has a table. Raises ConfigError."""
-    sheets, wanted = _sheets(copy, str(options.path)), options.layout.sheet
-    if wanted and wanted not in sheets:
-        raise ConfigError(f"{options.path} has no sheet {wanted!r} with cells; it has {', '.join(map(repr, sheets))}")
-    names = [wanted] if wanted else [name for name, sheet in sheets.items() if find_header([sheet], options).is_likely]
+    sheets = _sheets(copy, str(options.path))
+    visible = {sheet.name: sheet for sheet in sheets if not sheet.is_hidden}
+    sheet = _choose(visible, options)
+    columns = find_header([sheet], options)
+    hidden = _check_shown(sheet, columns, options) if columns.is_likely else []
+    table = Table(
+        copy, options, [replace(sheet, skips_after=columns.line if options.layout.hidden == "skip" else None)]
+    )
+    table.understood.insert(0, f"workbook, sheet {sheet.name!r}" + (f" of {len(visible)}" if len(visible) > 1 else ""))
+    table.understood += hidden
+    if others := [f"{each.name!r}{' (hidden)' * each.is_hidden}" for each in sheets if each is not sheet]:
+        table.understood.append(f"sheets not read: {_some(others)}")
+    return table
+
+
+def _choose(sheets: dict[str, _Sheet], options: PayOptions) -> _Sheet:
+    if wanted := options.layout.sheet:
+        if wanted not in sheets:
+            raise ConfigError(
+                f"{options.path} has no visible sheet {wanted!r} with cells; it has {', '.join(map(repr, sheets))}"
+            )
+        return sheets[wanted]
+    if not sheets:
+        raise ConfigError(f"{options.path} is empty: no visible sheet has a cell")
+    tables = {name: found for name, sheet in sheets.items() if (found := find_header([sheet], options)).is_likely}
+    first = next(iter(tables.values()), None)
+    names = [name for name, sheet in sheets.items() if name in tables or (first and _continues(sheet, first))]
     if len(names) > 1:
         raise ConfigError(
             f"{options.path} has tables in the sheets {', '.join(map(repr, names))}: name one with --sheet"
         )
-    if not sheets:
-        raise ConfigError(f"{options.path} is empty: no visible sheet has a cell")
-    name = names[0] if names else next(iter(sheets))
-    table = Table(copy, options, [sheets[name]])
-    table.understood.insert(0, f"workbook, sheet {name!r}" + (f" of {len(sheets)}" if len(sheets) > 1 else ""))
-    return table
+    return sheets[next(iter(names or sheets))]
 
 
-def _sheets(copy: Copy, name: str) -> dict[str, _Sheet]:
+def _continues(sheet: _Sheet, columns: Columns) -> bool:
+    """Whether it has payments in the same columns, without a header."""
+    places = [columns.places.get(name, sys.maxsize) for name in ("credit_account", columns.amount, "currency")]
+    rows = ([row.fields[at] for at in places] for row in islice(sheet, TITLE_ROWS_MAX) if len(row.fields) > max(places))
+    return any(payee and written.split(amount) and written.currencies_of(currency) for payee, amount, currency in rows)
+
+
+def _check_shown(sheet: _Sheet, columns: Columns, options: PayOptions) -> list[str]:
+    """Raises ConfigError for what a person cannot have seen. Returns what to say if --hidden has settled that."""
+    choice, lines = options.layout.hidden, list[str]()
+    for (line, fields, _, _), is_hidden in sheet.rows():
+        if is_hidden and line > columns.line:
+            lines.append(str(line))
+        if line <= columns.line or (is_hidden and choice == "skip"):
+            continue
+        for name, at in columns.places.items():
+            if at < len(fields) and isinstance(cell := fields[at], Cell) and cell.flaw == UNCALCULATED:
+                raise ConfigError(
+                    f"{options.path}, line {line}: {name} {UNCALCULATED}. Nothing was sent. Open the workbook in a "
+                    "spreadsheet, recalculate it and save it, or write values in place of formulas"
+                )
+    names = [repr(columns.names[at]) for at in columns.places.values() if at in sheet.hidden_columns]
+    if lines and not choice:
+        raise ConfigError(
+            f"{options.path} has rows that are hidden or filtered out: {_some(lines)}. Nothing was sent. --hidden skip "
+            "leaves them out, and --hidden read sends them too"
+        )
+    if names and choice != "read":
+        raise ConfigError(
+            f"{options.path} has hidden columns that decide what is sent: {_some(names)}. Nothing was sent. Show them, "
+            "or give --hidden read to use all that is hidden"
+        )
+    found = {f"rows {'read' if choice == 'read' else 'left out'}": lines, "columns read": names}
+    return [f"hidden {what}: {_some(which)}" for what, which in found.items() if which]
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:10]) + (f" and {len(names) - 10:,} more" if len(names) > 10 else "")
+
+
+def _sheets(copy: Copy, name: str) -> list[_Sheet]:
     size = _unpacked_size(copy, name)
     if size > UNPACKED_BYTES_MAX:
         raise ConfigError(
@@ -81,7 +153,7 @@ def _sheets(copy: Copy, name: str) -> dict[str, _Sheet]:
             cause = f"it needs more than {cells.MEMORY_BYTES_MAX >> 20} MiB of memory or {cells.CPU_S_MAX} s"
         raise ConfigError(f"{name} cannot be read as a workbook ({cause}): save it as CSV, or without a password")
     rows.seek(0)
-    return {msgspec.json.decode(line): _Sheet(rows, rows.tell()) for line in rows if line.startswith(b'"')}
+    return [_Sheet(rows, rows.tell(), **msgspec.json.decode(line)) for line in rows if line.startswith(b"{")]
 
 
 def _unpacked_size(copy: Copy, name: str) -> int:
