@@ -22,6 +22,7 @@ from raftpay.health.observed import FRESH_S, Moment, Observed
 from raftpay.health.signals import SIGNALS, Window
 from raftpay.ops.doctor import ANSWER_TIMEOUT_S, bundle, observe
 from raftpay.ops.members import view_cluster
+from raftpay.ops.routes import live_addresses
 from raftpay_cli.command import Command, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import console, emit, facts, json_text, say, table
@@ -81,7 +82,12 @@ def _examinations(settings: Settings) -> Iterator[tuple[list[Observed], Diagnosi
     timeout_s = min(ANSWER_TIMEOUT_S, settings.deadline_s)
     nodes: list[Observed] = []
     findings: list[Finding] = []
+    given = list(addresses.values()) if len(settings.given_addresses) > 1 else []
     while True:
+        if given and (live := live_addresses(given, certificate=certificate)):
+            if all(node.address not in live for node in nodes):
+                nodes, findings = [], []
+            addresses = {address: address for address in live}
         view = view_cluster(addresses, cluster_id=cluster_id, timeout_s=timeout_s, certificate=certificate)
         nodes = observe(view, certificate, nodes)
         diagnosis = judge(nodes, time.time(), lasting=findings)

@@ -122,7 +122,9 @@ def _passed(page: ChangePage, cursor: str) -> list[Loss]:
 
 def _rewound(loss: Loss, *, is_json: bool) -> str:
     if is_json:
-        event = Change(loss.sequence, f"{loss.lineage}-rewound", _REWOUND, loss.time)
+        # As the relay names it: the same place in the new lineage.
+        cursor = loss.rewind_to.replace(lineage_of(loss.rewind_to), loss.lineage, 1)
+        event = Change(loss.sequence, cursor, _REWOUND, loss.time)
         return json_text(_value(event) | {"rewind_to": loss.rewind_to})
     return f"{moment(loss.time)}  {loss.sequence}  {_REWOUND:20}  the events above with a greater number were lost"
 

@@ -5,6 +5,7 @@ by cluster. The client then finds the one that takes payments, also after a swit
 """
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -21,14 +22,27 @@ _TIMEOUT_S: Final = 0.5
 def ledger_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
     """The client addresses of all clusters that keep this ledger, the active one first.
 
-    Addresses that do not answer now come last: they may be those of the standby.
+    Addresses that do not answer now, or of a closed cluster, come last: they may be, or become, those of the standby.
     Raises ConfigError if payments could end up in two ledgers.
     """
     statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
     found = []
     for cluster in choose_clusters({address: status for address, status in statuses.items() if status}):
         found += reachable_addresses({address: address for address in cluster}, certificate=certificate)
-    return list(dict.fromkeys([*found, *(address for address in given if statuses[address] is None)]))
+    later = (address for address in given if (status := statuses[address]) is None or status.epoch.is_ended)
+    return list(dict.fromkeys([*found, *later]))
+
+
+def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> list[str]:
+    """Those of the cluster with the live ledger, if a standby or a replaced cluster answers too; otherwise none."""
+    statuses = ask_all({address: address for address in given}, lambda address: try_status(address, certificate))
+    answering = {address: status for address, status in statuses.items() if status and status.founding_id}
+    with suppress(ConfigError):
+        if len({status.epoch.number for status in answering.values()}) > 1:
+            best = choose_clusters(answering)
+            # Without a leader it is the first cluster that needs a doctor, not its standby.
+            return next((one for one in best if standing_of(answering[one[0]]) not in ("standby", "closed")), best[0])
+    return []
 
 
 def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
