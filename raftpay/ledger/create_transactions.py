@@ -26,7 +26,7 @@ from raftpay.ledger.receipts import AccountBalances, MovedLeg, Receipt
 from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.row import Movement
 from raftpay.ledger.transfers import NOTE, PENDING, REVERSAL, VOID
-from raftpay.ledger.types import CONDITIONS_MAX, LEGS_MAX, Condition, Transaction, Transfer
+from raftpay.ledger.types import CONDITIONS_MAX, LEGS_MAX, SETTINGS_VERSION, Condition, Transaction, Transfer
 
 _R: Final = CreateTransferResult
 # A result, and the number from 1 of the leg or condition that it is about, or 0.
@@ -77,7 +77,10 @@ class TransactionCreator:
             return int(result), _encode(books.failed_ids[event.id].receipt())
         legs = [transfers.movement(row) for row in range(first, len(transfers))]
         found_details = Details(conditions=tuple(event.conditions), reverses=event.reverses)
-        books.note(NoteKind.TRANSACTION, legs[0].debit, found_details, text_of(event.metadata), (event.id, first))
+        metadata, target = text_of(event.metadata), transfers.find(event.reverses) if event.reverses else None
+        if target is not None and not metadata and self._legs.version >= SETTINGS_VERSION:
+            metadata = target.metadata  # as each leg has got its target's
+        books.note(NoteKind.TRANSACTION, legs[0].debit, found_details, metadata, (event.id, first))
         return int(CREATED), _encode(self._receipt(legs))
 
     def _try(self, event: Transaction, time: int) -> _Verdict:

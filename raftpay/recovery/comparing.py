@@ -415,4 +415,7 @@ def transaction_as_sent(record: TransactionRecord) -> Transaction:
     """The request that makes this transaction."""
     legs = [replace(leg, flags=leg.flags & ~_LINKED) for leg in map(as_sent, [] if record.reverses else record.legs)]
     legs = [replace(leg, debit_account="", credit_account="") if leg.flags & REVERSAL else leg for leg in legs]
-    return Transaction(record.id, legs, record.conditions, record.metadata or None, record.reverses)
+    # Metadata of its own would replace what the legs of a reversal have got from their targets.
+    is_inherited = record.reverses and any(leg.metadata != record.metadata for leg in record.legs)
+    metadata = None if is_inherited else record.metadata or None
+    return Transaction(record.id, legs, record.conditions, metadata, record.reverses)

@@ -41,4 +41,4 @@ def test_readers_share_their_requests_and_miss_nothing_wherever_they_join(cluste
     run_scenario(scenario)
 
     # For each round: the tail, those who join, and those who have fallen behind.
-    assert asked.count("changes") < 10 * rounds
+    assert 0 < asked.count("packed_changes") < 10 * rounds

@@ -2,6 +2,7 @@
 
 from random import Random
 
+import msgspec
 import pytest
 
 from raftpay.errors import Rejected
@@ -23,7 +24,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.slices import at_once
 from raftpay.ledger.window import WindowSizes
-from raftpay.operations import ChangesAfter
+from raftpay.operations import ChangesAfter, Operations, PackedAfter
 from raftpay.replica.epochs import Epoch
 from raftpay.service.tails import changes_after
 from raftpay.sim.mirror import Mirror
@@ -110,6 +111,32 @@ def test_a_page_has_a_whole_chain_and_a_token_only_its_part_of_a_transaction():
     assert len(page(ledger, limit=4).items) == 303
     _, leg, whole = page(ledger, prefix="shop:").items
     assert (whole.transaction.legs, list(whole.balances)) == ([leg.transfer], ["shop:1"])
+
+
+@pytest.mark.parametrize(("version", "expected"), [(4, {}), (5, {"order": "17"})])
+def test_a_refund_has_the_metadata_of_its_sale(version, expected):
+    ledger, sale = Ledger(), Transaction("sale", [Transfer("", "a", "b", 1)], metadata={"order": "17"})
+
+    ledger.apply(Command(1, [ACCOUNTS, CreateTransactions([sale, Transaction("r", reverses="sale")])]), version=version)
+
+    assert read(ledger)[-1].transaction.metadata == expected
+
+
+def test_readers_at_different_places_get_the_same_balances_packed_or_not():
+    ledger, dice, names = Ledger(), Random(1), ["a", "b", "shop:1"]
+    flags = (0, 0, TransferFlag.PENDING)
+    paid = [Transfer(f"t{n}", *dice.sample(names, 2), n + 1, flags=dice.choice(flags)) for n in range(1500)]
+    ledger.apply(Command(1, [ACCOUNTS, CreateTransfers(paid[:700]), Operate(OperatorAction.UNFREEZE, "a")]))
+    ledger.apply(Command(2000, [CreateAccounts([Account("late", "EUR")]), CreateTransfers(paid[700:])]))
+    whole, mirror = read(ledger), Mirror()
+    for change in whole:
+        mirror.add(change)
+
+    for place in dice.sample(range(1300), 30):
+        packed = at_once(changes_after(ledger, PackedAfter(whole[place].cursor, 200), Epoch(), 7))
+        sent = Operations.packed_changes.reply_decoder.decode(msgspec.msgpack.encode(packed))
+        assert sent.columns
+        assert sent.unpacked().items == whole[place + 1 : place + 201]
 
 
 def test_a_reader_begins_at_a_time(monkeypatch):

@@ -44,6 +44,8 @@ def transact(twin: "Twin", t: Transaction, time: int) -> tuple[str, Receipt]:
         twin.books = before
         before.failed[t.id] = receipt
     else:
+        if t.reverses and not t.metadata and twin.version >= 5:
+            t = structs.replace(t, metadata=books.transactions[t.reverses].sent.metadata)
         books.transactions[t.id] = Made(t, receipt)
     return CreateTransferResult(receipt.reason).wire_name, receipt
 
