@@ -34,9 +34,9 @@ class Event(Struct, gc=False):
         return cls(change.cursor, change.kind, change.time, body, tuple(change.balances) or (change.account_id,))
 
     @classmethod
-    def rewound(cls, loss: Loss, lineage: str) -> Self:
-        """Its cursor names the last surviving place in the newest lineage, as that of no other event does."""
-        cursor = f"{lineage}-{loss.rewind_to.partition('-')[2]}"
+    def rewound(cls, loss: Loss) -> Self:
+        """Its cursor names the last surviving place in the new lineage, as that of no other event does."""
+        cursor = f"{loss.lineage}-{loss.rewind_to.partition('-')[2]}"
         return cls._own(cursor, "ledger.rewound", loss.time, sequence=loss.sequence, rewind_to=loss.rewind_to)
 
     @classmethod

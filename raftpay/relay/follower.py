@@ -154,7 +154,10 @@ class Follower:
         position.progress.lineage = _lineage_of(page)
         # With a new token or address on a new host, "end" would skip what happened meanwhile.
         if after == "end" and namesake is not None and not page.is_copy:
-            position.progress.cursor, position.progress.lineage = namesake.progress.cursor, namesake.progress.lineage
+            # Never later than "end", because another token may have reported it.
+            earlier = namesake.progress.cursor.partition("@")[0] or page.cursor
+            position.progress.cursor = min(page.cursor, earlier, key=order_of)
+            position.progress.lineage = namesake.progress.lineage
             position.replaces = "" if namesake.is_held else namesake.target
 
     async def _halt(self) -> None:
@@ -174,10 +177,11 @@ class Follower:
         except Rejected as error:
             if not isinstance(error, CursorLost) and error.field != "after":
                 raise
+            self.lost = error
             if not self.position.progress.is_stopped:
                 self.delivery.fail(Event(""), error.args[0])
-            advice = f"The position of {self.name} is in {self.position.path}: a cursor, start or end"
-            self.lost = type(error)(*error.args, advice, code=error.code)
+                advice = f"The position of {self.name} is in {self.position.path}: a cursor, start or end"
+                self.lost = type(error)(*error.args, advice, code=error.code)
 
     async def _replay(self) -> None:
         """Only ever moves back, unless the position is of no use in this ledger."""
@@ -207,13 +211,13 @@ class Follower:
                 raise
             cursor, told = lost.rewind_to, told or lineage_of(cursor)
             page = await self._source.page(cursor)
-        cursor, lineage = page.cursor if cursor == "end" else cursor, _lineage_of(page)
-        if told not in (None, lineage) and page.losses:
-            names = [loss.lineage for loss in page.losses]
-            loss = page.losses[names.index(told) + 1 if told in names else 0]
-            await self._announce(Event.rewound(loss, lineage), loss.sequence)
+        cursor, told = page.cursor if cursor == "end" else cursor, told or _lineage_of(page)
+        names = [loss.lineage for loss in page.losses]
+        for loss in page.losses[names.index(told) + 1 if told in names else 0 :]:
+            await self._announce(Event.rewound(loss), loss.sequence)
             cursor = min(cursor, loss.rewind_to, key=order_of)
-        progress.cursor, progress.lineage = cursor, lineage
+            progress.cursor, progress.lineage = cursor, loss.lineage
+        progress.cursor, progress.lineage = cursor, _lineage_of(page)
 
     async def _announce(self, event: Event, sequence: int) -> None:
         if event.cursor in self._orders.skips:

@@ -118,8 +118,8 @@ class Position:
         if self.is_edited and not record.is_held:
             self.progress.replayed = record.progress.replayed
             return
-        if self.is_edited:
-            log_line(_log, logging.WARNING, "edit ignored, because another relay sends", file=self.path)
+        if self.is_edited or (not self._time and self.progress.cursor not in ("", record.progress.cursor)):
+            log_line(_log, logging.WARNING, "another relay's position replaces this file's", file=self.path)
         if record.time > self._time or self.is_edited:
             self.progress, self._time, self.is_edited = replace(record.progress), record.time, False
 

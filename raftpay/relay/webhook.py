@@ -80,6 +80,7 @@ class WebhookSender:
 
     def __init__(self, endpoint: Webhook, folder: Path) -> None:
         self._url, login = _url_of("url", endpoint.url)
+        self._proxy: URL | None
         self._proxy, proxy_login = _url_of("proxy", endpoint.proxy) if endpoint.proxy else (None, "")
         is_near = all(is_loopback(url.host or "") for url in (self._url, self._proxy) if url)
         if self._url.scheme == "http" and not (is_near or endpoint.allow_http):

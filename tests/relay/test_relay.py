@@ -1,148 +1,154 @@
-"""`raftpay relay` as a process, with a receiver that checks by the standardwebhooks library, and a real nats-server."""
+"""A relay in this process, with the commands that steer it."""
 
 import asyncio
-import base64
-import contextlib
 import json
 import subprocess
 import sys
-import threading
-import time
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from pathlib import Path
 
-import nats
 import pytest
-from standardwebhooks import Webhook
+from aiohttp import web
+from click.testing import CliRunner
 
-from raftpay import Account, AsyncClient, Client, Transfer
+from raftpay import Account, AsyncClient, Client, Transaction, Transfer
 from raftpay.errors import ConfigError, Rejected
-from raftpay.local.ports import free_ports
 from raftpay.relay import endpoints
 from raftpay.relay.relay import relay
+from raftpay.times import timestamp_of
+from raftpay_cli.root import root
+from tests.node.cluster import run_scenario
+from tests.relay.neighbours import SECRETS, Receiver, pay, relaying, until
 
-SECRETS = [f"whsec_{base64.b64encode(bytes([number]) * 32).decode()}" for number in (1, 2)]
 HOOK = '[webhook.a]\nurl = "http://127.0.0.1:1/"\nsecret_file = "secret"\nafter = "start"\n'
+BUS = '[nats.a]\nurl = "nats://127.0.0.1:1"\nafter = "start"\n'
 
 
-class Receiver(ThreadingHTTPServer):
-    """taken: by path, the events that it has confirmed. Every 40th request fails, in one of three ways."""
-
-    def __init__(self):
-        super().__init__(("127.0.0.1", 0), _Handler)
-        self.taken, self.requests = {"/all": [], "/accounts": []}, 0
-
-    def handle_error(self, request, client_address):
-        """A relay that is killed leaves half a request."""
+@pytest.fixture
+def end(cluster):
+    with Client(cluster.addresses) as client:
+        client.create_accounts([Account(name, "EUR") for name in "abcd"])
+        return client.changes_page("end").cursor
 
 
-class _Handler(BaseHTTPRequestHandler):
-    def do_POST(self):
-        body = self.rfile.read(int(self.headers["Content-Length"]))
-        event, _ = (Webhook(secret).verify(body, dict(self.headers)) for secret in SECRETS)
-        assert (event["type"], self.headers["webhook-id"]) == (event["data"]["kind"], event["data"]["cursor"])
-        self.server.requests += 1
-        status = {40: 500, 80: 307, 0: None}.get(self.server.requests % 120, 204)
-        if status == 204:
-            self.server.taken.setdefault(self.path, []).append(event["data"])
-        if status:
-            self.send_response_only(status)
-            self.send_header("Location", "/elsewhere")
-            self.end_headers()
+async def command(cluster, *words):
+    return await asyncio.to_thread(CliRunner().invoke, root, ["relay", "--config", str(cluster.config_path), *words])
 
 
-@contextlib.contextmanager
-def running(*command):
-    with subprocess.Popen(list(map(str, command))) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+async def wait_state(cluster, name, state):
+    async def look():
+        found = json.loads((await command(cluster, "status", "--json")).stdout)["endpoints"]
+        return next((one for one in found if (one["name"], one["state"]) == (f"webhook.{name}", state)), None)
+
+    return await until(look)
 
 
-def wait_for(condition):
-    deadline = time.monotonic() + 90
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
+def test_an_operator_sees_skips_replays_resumes_and_forgets(cluster, tmp_path, end):
+    async def code(*words):
+        return (await command(cluster, *words)).exit_code
+
+    async def scenario():
+        async with (
+            AsyncClient(cluster.addresses) as client,
+            Receiver(lambda _, body: 500 if b"poison" in body else 204) as shop,
+        ):
+            await pay(client, "first", "poison", "third")
+            _, poison, _ = (await client.changes_page(end)).items
+            async with relaying(client, tmp_path, shop.table(after=end)):
+                seen = await wait_state(cluster, "shop", "failing")
+                assert (seen["event"], seen["lag_events"], seen["error"]) == (poison.cursor, 2, "it answered 500")
+                assert f"event {poison.cursor} at" in (await command(cluster, "status")).stdout
+                for wrong in (
+                    "status",
+                    f"skip shop {end}",
+                    "resume shoe",
+                    "forget shop",
+                    "replay shop --from 2200-01-01",
+                ):
+                    assert await code(*wrong.split()) == 1
+                # This must not move it past the event that fails.
+                assert await code("replay", "shop", "--from", timestamp_of(poison.time + 2)) == 0
+                assert await code("skip", "shop", poison.cursor) == 0
+                await shop.wait("third")
+
+                shop.answer = lambda *_: 410
+                assert await code("replay", "webhook.shop", "--from", timestamp_of(poison.time)) == 0
+                await wait_state(cluster, "shop", "stopped")
+                assert await code("test", str(tmp_path / "relay.toml"), "shop") == 1
+                shop.answer = lambda *_: 204
+                assert await code("test", str(tmp_path / "relay.toml"), "shop") == 0
+                assert shop.taken[-1]["kind"] == "relay.test"
+                assert await code("resume", "shop") == 0
+                await until(lambda: shop.ids == ["first", "third", "poison", "third"])
+            assert [await code("forget", "shop") for _ in range(2)] == [0, 1]
+            assert f"relay_skip {seen['id']} {poison.cursor}" in [
+                one.act for one in (await client.changes_page(end)).items
+            ]
+
+    run_scenario(scenario)
 
 
-async def stored(port, count):
-    async with asyncio.timeout(90), await nats.connect(f"nats://127.0.0.1:{port}") as connection:
-        stream = connection.jetstream()
-        while await count_stored(stream) < count:  # noqa: ASYNC110 - another process fills it
-            await asyncio.sleep(0.02)
-        return [await stream.get_msg("RAFTPAY", number + 1) for number in range(await count_stored(stream))]
+def test_other_accounts_pass_a_failing_event_but_neither_position_nor_memory_does(cluster, tmp_path, end):
+    async def scenario():
+        async with (
+            AsyncClient(cluster.addresses) as client,
+            Receiver(lambda _, body: 500 if b"stuck" in body else 204) as shop,
+        ):
+            await pay(client, "stuck")
+            await client.create_transfer(Transfer("free", "c", "d", 1))
+            await pay(client, *(f"behind-{number}" for number in range(8000)))
+            async with relaying(client, tmp_path, shop.table("concurrency = 8", name="wide", after=end)) as running:
+                await until(lambda: len(shop.requests) > 15)
+
+                assert (shop.ids, (await wait_state(cluster, "wide", "failing"))["cursor"]) == (["free"], end)
+                assert len(running.followers[0].delivery._waiting) < 2100
+
+    run_scenario(scenario)
 
 
-async def count_stored(stream):
-    return sum(info.state.messages for info in await stream.streams_info())
+def test_a_short_form_leads_to_its_event_and_retry_after_delays_one_endpoint(cluster, tmp_path, end):
+    async def scenario():
+        busy = Receiver(lambda *_: web.Response(status=429, headers={"Retry-After": "600"}))
+        async with AsyncClient(cluster.addresses) as client, Receiver() as shop, busy:
+            await client.create_account(Account("large", "EUR", metadata={f"k{n}": "x" * 255 for n in range(16)}))
+            await client.create_transaction(Transaction("large", [Transfer("", "a", "b", 1)] * 20))
+            await pay(client, "small")
+            text = shop.table("bytes_max = 2048", name="small", after=end) + busy.table(name="busy", after=end)
+            async with relaying(client, tmp_path, text):
+                await shop.wait("small")
+                await wait_state(cluster, "busy", "failing")
+                await asyncio.sleep(0.3)
+
+            short = [one for one in shop.taken if one.get("is_truncated")]
+            assert ([one["kind"] for one in short], len(busy.requests)) == (["account.opened", "transaction.made"], 1)
+            for one in short:
+                assert (await client.changes_page(one["after"], limit=1)).items[0].cursor == one["cursor"]
+
+    run_scenario(scenario)
 
 
-def test_every_event_arrives_in_order_over_kills_of_relay_leader_and_broker(cluster, tmp_path):
-    port, dead_port = free_ports(2)
-    broker = [
-        Path(sys.prefix, "programs/bin/nats-server"),
-        "-l",
-        tmp_path / "nats.log",
-        "-js",
-        "-a",
-        "127.0.0.1",
-        "-p",
-        port,
-        "-sd",
-        tmp_path,
-    ]
-    command = [sys.executable, "-m", "raftpay_cli", "relay", tmp_path / "relay.toml", "--config", cluster.config_path]
-    rounds, each = 3, 80
-    total = 2 + (rounds + 1) * each
-    with Receiver() as receiver, Client(cluster.addresses, deadline_s=60) as client, contextlib.ExitStack() as stack:
-        threading.Thread(target=receiver.serve_forever, args=(0.01,)).start()
-        stack.callback(receiver.shutdown)
-        url, signed = f"http://127.0.0.1:{receiver.server_port}", 'secret_file = "secret"\nafter = "start"'
-        (tmp_path / "secret").write_text("\n".join(SECRETS))
-        (tmp_path / "relay.toml").write_text(
-            f'[webhook.all]\nurl = "{url}/all"\n{signed}\n'
-            f'[webhook.accounts]\nurl = "{url}/accounts"\nkinds = ["account.*"]\n{signed}\n'
-            f'[webhook.down]\nurl = "http://127.0.0.1:{dead_port}/"\n{signed}\n'
-            f'[nats.bus]\nurl = "nats://127.0.0.1:{port}"\nstream = "RAFTPAY"\nafter = "start"\n'
-        )
-        client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+def test_a_reload_changes_the_secret_and_a_stop_waits_for_the_request_in_flight(cluster, tmp_path, end):
+    async def scenario():
+        async with AsyncClient(cluster.addresses) as client, Receiver(lambda *_: asyncio.sleep(0.3, 204)) as shop:
+            async with relaying(client, tmp_path, shop.table(name="slow", after=end)) as running:
+                shop.secrets = [f"whsec_{'A' * 44}"]
+                for secret in (*shop.secrets, "no secret"):
+                    (tmp_path / "secret").write_text(secret)
+                    running.reload()
+                await until(lambda: running.followers[0].next_sender is None)
+                await pay(client, "in-flight")
+                await until(lambda: shop.requests)
 
-        def pay(number):
-            assert client.create_transfers([Transfer(f"{number}-{n}", "a", "b", 1) for n in range(each)])
+            assert (await wait_state(cluster, "slow", "absent"))["cursor"] == shop.taken[0]["cursor"]
 
-        def wait_taken(sequence):
-            wait_for(lambda: any(event["sequence"] >= sequence for event in receiver.taken["/all"][-1:]))
+    run_scenario(scenario)
 
-        for number in range(rounds):
-            with running(*broker), running(*command):
-                wait_taken(2 + number * each - each // 2)
-                cluster.kill(leader := cluster.wait_leader())
-                pay(number)
-                cluster.start_node(leader)
-                wait_taken(2 + number * each + each // 2)
-                asyncio.run(stored(port, 3 + number * each))
-            cluster.wait_ready()
-        last = stack.enter_context(running(*command))
-        pay(rounds)
-        wait_taken(total)
-        # Only now, so that the relay has had to wait for it.
-        stack.enter_context(running(*broker))
-        messages = asyncio.run(stored(port, total))
-        last.terminate()
 
-        assert last.wait(60) == 0
+def test_a_file_that_is_called_like_a_command_is_run(cluster, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "status").write_text(HOOK)
 
-    sequences = [event["sequence"] for event in receiver.taken["/all"]]
-    assert list(dict.fromkeys(sequences)) == list(range(1, total + 1))
-    assert len(sequences) < 2 * total, "it began again from the start"
-    assert {event["account"]["id"] for event in receiver.taken["/accounts"]} == {"a", "b"}
-    assert receiver.taken.keys() == {"/all", "/accounts"}
-    assert [json.loads(one.data) for one in messages] == list(
-        {e["sequence"]: e for e in receiver.taken["/all"]}.values()
-    )
-    assert messages[-1].subject == "raftpay.transfer.made"
+    words = [sys.executable, "-m", "raftpay_cli", "relay", "status", "--config", cluster.config_path]
+
+    assert "secret cannot be read" in subprocess.run(words, capture_output=True, text=True, check=False).stderr
 
 
 def attempt(cluster, folder, text):
@@ -166,8 +172,13 @@ def attempt(cluster, folder, text):
         (HOOK.replace('"secret"', '"none"'), "openssl rand"),
         (HOOK.replace('"secret"', '"relay-positions/lock"'), "at least 24 bytes"),
         (f'{HOOK}ca_file = "secret"', "ca_file"),
+        (f'{HOOK}key_file = "secret"', "certificate_file"),
+        (f"{HOOK}batch = 5\nconcurrency = 2", "both batch and concurrency"),
+        (f'{HOOK}proxy = "socks5://127.0.0.1:1"', "proxy: expected"),
+        (f"{BUS}replicas = 3", "needs `stream`"),
+        (f'{BUS}credentials_file = "secret"', "JWT and seed"),
     ],
-    ids=range(9),
+    ids=range(14),
 )
 def test_a_wrong_configuration_is_refused_at_the_start(cluster, tmp_path, text, complaint):
     with pytest.raises(ConfigError, match=complaint):

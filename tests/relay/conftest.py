@@ -1,0 +1,8 @@
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def _quick_reports(monkeypatch):
+    """For relays in this process."""
+    for name in ("position.REPORT_S", "position.IDLE_REPORT_S", "follower.SAVE_S", "delivery.PAUSE_S_MAX"):
+        monkeypatch.setattr(f"raftpay.relay.{name}", 0.03)

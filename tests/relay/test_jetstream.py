@@ -1,0 +1,147 @@
+"""The sender to JetStream, against real NATS servers."""
+
+import asyncio
+import base64
+import binascii
+import contextlib
+import json
+import subprocess
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+from raftpay.relay.endpoints import DeliveryError
+from tests.node.cluster import run_scenario
+from tests.relay.neighbours import Brokers, event, send_all, sender, until
+
+pytestmark = pytest.mark.long
+
+
+def sequences(events):
+    return [one["sequence"] for one in events]
+
+
+def test_no_event_overtakes_one_that_the_stream_refuses_and_two_endpoints_share_a_stream(tmp_path):
+    async def scenario():
+        events = [event(number, {20: 9000, 50: 2_000_000}.get(number, 0)) for number in range(1, 201)]
+        async with Brokers(tmp_path, 3) as bus, await bus.connect() as client:
+            text = "".join(bus.table(f'subject = "{name}"\nreplicas = 3', name=name) for name in ("one", "two"))
+            async with sender(tmp_path, text) as one, sender(tmp_path, text, 1) as two:
+
+                async def is_up():
+                    with contextlib.suppress(DeliveryError):
+                        return await one.send(events[:1])
+
+                await until(is_up)
+                config = (await bus.wait_stored(1)).config
+                await client.jetstream().update_stream(config, max_msg_size=5000)
+
+                await send_all(one, events[:100])
+                assert (one.events_max > 1, config.num_replicas) == (True, 3)
+                await asyncio.gather(send_all(one, events[90:]), send_all(two, events))
+
+            for subject in ("one", "two"):
+                stored = await bus.stored(f"{subject}.transaction.made")
+                assert sequences(stored) == list(range(1, 201))
+                assert sequences(each for each in stored if "fetch" in each) == [20, 50]
+
+    run_scenario(scenario)
+
+
+def test_the_reply_of_a_plain_subscriber_is_no_acknowledgement(tmp_path, monkeypatch):
+    async def reply(message):
+        for data in (b"", b"+ACK", b"{}", b"\xff"):
+            await client.publish(message.reply, data)
+
+    async def scenario():
+        nonlocal client
+        async with Brokers(tmp_path) as bus, await bus.connect() as client:
+            async with sender(tmp_path, bus.table().replace('stream = "S"', "")) as to:
+                with pytest.raises(DeliveryError, match="no stream takes"):
+                    await to.send([event(1)])
+                await client.subscribe("raftpay.>", cb=reply)
+                await client.flush()
+                with monkeypatch.context() as patch:
+                    patch.setattr("raftpay.relay.jetstream._ACK_S_MAX", 0.2)
+                    with pytest.raises(DeliveryError, match="no acknowledgement"):
+                        await to.send([event(1)])
+            async with sender(tmp_path, bus.table()) as to:
+                assert await to.send([event(1), event(2)]) == 2
+
+    client = None
+    run_scenario(scenario)
+
+
+async def outcome(folder, text):
+    try:
+        async with sender(folder, text) as to:
+            return "stored" * await to.send([event(1)])
+    except DeliveryError as error:
+        return str(error)
+
+
+def test_a_password_may_be_encoded_and_tls_is_never_plain_text(tmp_path):
+    async def scenario():
+        async with Brokers(tmp_path, settings='authorization {user: ann, password: "a/b%41"}') as bus:
+
+            def table(start, more=""):
+                return bus.table(more, url=bus.url.replace("nats://", start))
+
+            assert await outcome(tmp_path, table("nats://ann:a/b%41@")) == "stored"
+            assert await outcome(tmp_path, table("nats://ann:a%2Fb%2541@")) == "stored"
+            assert "Authorization" in await outcome(tmp_path, table("nats://ann:wrong@"))
+            assert "secure connection" in await outcome(tmp_path, table("tls://ann:a/b%41@"))
+            assert "found 1, expected 3" in await outcome(tmp_path, table("nats://ann:a/b%41@", "replicas = 3"))
+
+    run_scenario(scenario)
+
+
+class NKey:
+    """kind: the first letter of its public name."""
+
+    def __init__(self, kind):
+        self._key, prefix = Ed25519PrivateKey.generate(), (ord(kind) - ord("A")) << 3
+        self.name = self._encoded(bytes([prefix]) + self._key.public_key().public_bytes_raw())
+        self.seed = self._encoded(bytes([144 | prefix >> 5, prefix << 3 & 255]) + self._key.private_bytes_raw())
+
+    @staticmethod
+    def _encoded(raw):
+        return base64.b32encode(raw + binascii.crc_hqx(raw, 0).to_bytes(2, "little")).decode().rstrip("=")
+
+    def jwt(self, subject, **claims):
+        def part(raw):
+            return base64.urlsafe_b64encode(raw).decode().rstrip("=")
+
+        body = {"iss": self.name, "sub": subject.name, "nats": {"version": 2, **claims}}
+        signed = ".".join(part(json.dumps(one).encode()) for one in ({"typ": "JWT", "alg": "ed25519-nkey"}, body))
+        return f"{signed}.{part(self._key.sign(signed.encode()))}"
+
+
+def test_a_server_may_ask_for_a_certificate_and_a_credentials_file(tmp_path):
+    made = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=x -addext subjectAltName=IP:127.0.0.1 -keyout k -out c"
+    subprocess.run(made.split(), cwd=tmp_path, check=True, capture_output=True)
+    operator, system, account, user = map(NKey, "OAAU")
+    free = dict.fromkeys(("subs", "data", "payload"), -1)
+    limits = free | dict.fromkeys(("conn", "disk_storage", "streams"), -1)
+    (tmp_path / "creds").write_text(
+        f"-----BEGIN NATS USER JWT-----\n{account.jwt(user, type='user', **free)}\n------END NATS USER JWT------\n\n"
+        f"-----BEGIN USER NKEY SEED-----\n{user.seed}\n------END USER NKEY SEED------\n"
+    )
+    settings = f"""
+        tls {{cert_file: c, key_file: k, ca_file: c, verify: true}}
+        operator: {operator.jwt(operator, type="operator")}
+        system_account: {system.name}
+        resolver: MEMORY
+        resolver_preload {{
+            {system.name}: {operator.jwt(system, type="account", limits=free)}
+            {account.name}: {operator.jwt(account, type="account", limits=limits)}
+        }}"""
+
+    async def scenario():
+        keys = ['ca_file = "c"\n', 'certificate_file = "c"\nkey_file = "k"\n', 'credentials_file = "creds"\n']
+        async with Brokers(tmp_path, settings=settings) as bus:
+            assert await outcome(tmp_path, bus.table("".join(keys))) == "stored"
+            for missing in keys:
+                assert "no connection" in await outcome(tmp_path, bus.table("".join(keys).replace(missing, "")))
+
+    run_scenario(scenario)

@@ -1,0 +1,201 @@
+"""Relays and nodes in one process: positions, leases and losses."""
+
+import asyncio
+import shutil
+
+import pytest
+
+from raftpay import Account, AsyncClient
+from raftpay.errors import ConfigError, CursorLost, Rejected
+from raftpay.operations import OfRelay, Operations, RelayAct, Role
+from raftpay.operations.relays import RelayProgress, RelayReport
+from raftpay.recovery.backups import Backups
+from raftpay.recovery.store import FolderStore
+from raftpay.relay.relay import Relay
+from tests.node import test_access
+from tests.node.cluster import STEADY, backup_to, run_scenario
+from tests.node.conftest import make_config, run_cluster  # noqa: F401
+from tests.node.test_epochs import restored, running
+from tests.node.test_limited import with_shop
+from tests.relay.neighbours import Receiver, configured, ids_of, pay, relaying, until
+
+
+async def reader(ledger, name, **limits):
+    return await ledger.bearer(await ledger.admin.add_access(name, Role.READER, **limits))
+
+
+async def listed(ledger, client=None):
+    await test_access.level(ledger.cluster)
+    return (await (client or ledger.admin).status()).relays
+
+
+def test_a_position_outlasts_its_host_its_token_and_a_change_of_the_file(tmp_path):
+    async def scenario():
+        async with with_shop(tmp_path) as ledger, Receiver() as shop:
+            text, admin = shop.table(after="end"), ledger.admin
+            changed = f'{text}kinds = ["transfer.*"]'
+            async with await reader(ledger, "old") as old, await reader(ledger, "new") as new:
+                # As a relay without positions in the cluster has left it.
+                (file := tmp_path / "h0/relay-positions/webhook.shop").parent.mkdir(parents=True)
+                file.write_text(first := (await admin.changes_page("end")).cursor)
+                for host, (client, table) in enumerate([(old, text), (old, text), (new, text), (new, changed)]):
+                    await pay(admin, f"t{host}")
+                    async with relaying(client, tmp_path / f"h{host}", table):
+                        await shop.wait(f"t{host}")
+                assert shop.ids == ["t0", "t1", "t2", "t3"]
+
+                file.write_text(first)
+                async with relaying(old, tmp_path / "h0", text):
+                    await until(lambda: len(shop.ids) == 8)
+
+                await admin.remove_access("new")
+                assert sorted((one.owner, one.state) for one in await listed(ledger)) == [
+                    ("new", "absent"),
+                    ("old", "absent"),
+                ]
+
+    run_scenario(scenario)
+
+
+def test_one_of_two_relays_sends_and_a_namesake_in_another_file_goes_on(tmp_path):
+    async def scenario():
+        async with test_access.running(tmp_path) as (_, client, _), Receiver() as shop, Receiver() as other:
+            first = relaying(client, tmp_path / "first", shop.table())
+            async with first, relaying(client, tmp_path / "other", other.table()):
+                await until(lambda: shop.taken)
+                shutil.copytree(tmp_path / "first", tmp_path / "second", ignore=shutil.ignore_patterns("*.new"))
+                second = Relay(client, configured(tmp_path / "second", shop.table()), tmp_path / "second")
+                task = asyncio.create_task(second.run())
+                await until(lambda: second.followers and second.followers[0].position.reply.record)
+                await pay(client, "t1")
+                await shop.wait("t1")
+                await other.wait("t1")
+            await pay(client, "t2")
+            await shop.wait("t2")
+            task.cancel()
+            await asyncio.wait([task])
+
+            assert (shop.ids, second.followers[0].delivery.confirmed) == (["t1", "t2"], 1)
+
+    run_scenario(scenario)
+
+
+def test_only_its_own_token_moves_a_position_and_only_with_the_lease(tmp_path, monkeypatch):
+    async def report(client, holder, cursor, known=0, name="webhook.shop"):
+        asked = RelayReport(name, "ab", holder, RelayProgress(cursor), known)
+        return (await client._ask(Operations.report_relay, OfRelay(asked))).record
+
+    async def scenario():
+        async with with_shop(tmp_path) as ledger:  # noqa: SIM117
+            async with await reader(ledger, "relay") as own, await reader(ledger, "x", accounts="shop:") as other:
+                end = await ledger.admin.changes_page("end")
+                first = await report(own, "one", "start")
+                await report(other, "one", end.cursor, first.time)
+                assert await report(own, "two", end.cursor, first.time) == first
+                assert [one.owner for one in await listed(ledger, other)] == ["x"]
+                assert await ledger.admin.changes_page("end") == end
+                with pytest.raises(Rejected, match="role admin"):
+                    await own._ask(Operations.steer_relay, RelayAct("forget", "shop"))
+                with pytest.raises(Rejected, match=r"one of webhook\.shop@\w+, webhook\.shop@"):
+                    await ledger.admin._ask(Operations.steer_relay, RelayAct("resume", "shop"))
+
+                monkeypatch.setattr("raftpay.service.relays.LEASE_S", 0)
+                assert (await report(own, "two", end.cursor)).holder == "one"
+                assert (await report(own, "two", end.cursor, first.time)).holder == "two"
+
+                monkeypatch.setattr("raftpay.service.relays.ENDPOINTS_OF_OWNER_MAX", 1)
+                assert await report(own, "one", "start", name="webhook.more") is None
+                await ledger.admin.remove_access("x")
+                assert [one.owner for one in await listed(ledger)] == ["relay"]
+
+    run_scenario(scenario)
+
+
+def test_below_command_version_5_the_folder_keeps_the_position(tmp_path, monkeypatch):
+    async def scenario():
+        monkeypatch.setattr("raftpay.node.node.COMMAND_VERSION", 4)
+        async with test_access.running(tmp_path) as (_, client, _), Receiver() as shop:
+            for id_ in ("t1", "t2"):
+                await pay(client, id_)
+                async with relaying(client, tmp_path / "relay", shop.table()):
+                    await shop.wait(id_)
+
+            assert (shop.ids, (await client.status()).relays) == (["t1", "t2"], [])
+
+    run_scenario(scenario)
+
+
+async def backed_up(cluster, target):
+    index, backups = (await cluster.leader()).raft.applied_index, Backups(FolderStore(target))
+    await until(lambda: backups.states() and backups.history("test").end >= index)
+
+
+async def open_and_pay(cluster, *ids):
+    await cluster.leader()
+    async with AsyncClient(cluster.config.client_addresses) as client:
+        await client.open_books()
+        await pay(client, *ids)
+
+
+@pytest.mark.long
+def test_after_a_loss_a_receiver_rewinds_or_gets_nothing_and_a_copy_is_mute(run_cluster, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("raftpay.service.relays.LEASE_S", 1)
+    (target := tmp_path / "target").mkdir()
+
+    async def scenario():
+        async with (
+            Receiver() as stays,
+            Receiver() as moves,
+            Receiver() as plain,
+            run_cluster(STEADY + backup_to(target)) as old,
+        ):
+            staying, moving = stays.table("rewinds = true\nconcurrency = 4"), moves.table("rewinds = true\nbatch = 9")
+            async with AsyncClient(old.config.client_addresses) as client:
+                await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+                await pay(client, "safe")
+                async with relaying(client, tmp_path / "m1", moving), relaying(client, tmp_path / "p1", plain.table()):
+                    await until(lambda: moves.ids and plain.ids)
+                    await backed_up(old, target)
+                    new, copy = restored(target, tmp_path / "new"), restored(target, tmp_path / "copy", is_copy=True)
+                    await pay(client, "lost-1", "lost-2")
+                    await until(lambda: "lost-2" in moves.ids and "lost-2" in plain.ids)
+            both = AsyncClient([*old.config.client_addresses, *new.config.client_addresses])
+            async with both, running(new), relaying(both, tmp_path / "s", staying):
+                await stays.wait("lost-2")
+                await old.close()
+                await open_and_pay(new, "lost-2", "new")
+                await stays.wait("new")
+                # On a new host, whose position has survived although the receiver has got further.
+                async with relaying(both, tmp_path / "m2", moving):
+                    await moves.wait("new")
+                assert ids_of(stays.kept) == ids_of(moves.kept) == ["safe", "lost-2", "new"]
+                await stops_until_told(new, plain, tmp_path)
+            await sends_only_if_told(copy, moves, moving, tmp_path / "test")
+
+    run_scenario(scenario)
+
+
+async def stops_until_told(cluster, plain, folder):
+    before = list(plain.taken)
+    async with AsyncClient(cluster.config.client_addresses) as client:
+        for host in (folder / "p2", folder / "p1"):
+            with pytest.raises(CursorLost, match="undo its events after sequence 3"):
+                await Relay(client, configured(host, plain.table()), host).run()
+        assert plain.taken == before
+        await test_access.level(cluster)
+        (stopped,) = (one for one in (await client.status()).relays if one.state == "stopped")
+        await client._ask(Operations.steer_relay, RelayAct("skip", stopped.id, stopped.event))
+        async with relaying(client, folder / "p1", plain.table()):
+            await plain.wait("new")
+    assert plain.ids[-2:] == ["lost-2", "new"]
+
+
+async def sends_only_if_told(copy, receiver, text, folder):
+    before = list(receiver.taken)
+    async with running(copy), AsyncClient(copy.config.client_addresses) as client:
+        await open_and_pay(copy, "only-a-test")
+        with pytest.raises(ConfigError, match="--allow-copy"):
+            await Relay(client, configured(folder, text), folder).run()
+        assert receiver.taken == before
+        async with Receiver() as tester, relaying(client, folder, tester.table(), allows_copy=True):
+            await tester.wait("only-a-test")
