@@ -28,7 +28,11 @@ from standardwebhooks import Webhook, WebhookVerificationError
 API = sys.argv[1]
 SECRET = f"whsec_{base64.b64encode(secrets.token_bytes(32)).decode()}"
 FEE_PERCENT = 10
-events: queue.Queue[Any] = queue.Queue()
+ENDPOINT = f"example-{secrets.token_hex(4)}"
+RELAY = [sys.executable, "-m", "raftpay_cli", "relay"]
+events: queue.Queue[str] = queue.Queue()
+# The events that were handled, by cursor. A shop keeps them in its database, beside what follows from them.
+handled: dict[str, Any] = {}
 
 
 def call(method: str, path: str, body: Any = None, *, key: str = "") -> Any:
@@ -72,10 +76,24 @@ def refund(order: str) -> Any:
     return call("POST", f"/v1/transactions/sale-{order}/reverse", {}, key=f"refund-{order}")
 
 
+def handle(event: Any) -> None:
+    """The rule of docs/guides/receivers.md: right through retries, restores and reconciliation."""
+    if event["cursor"] in handled:
+        return
+    if event["kind"] == "ledger.rewound":
+        for lost in [one for one in reversed(handled.values()) if one["sequence"] > event["sequence"]]:
+            events.put(f"undo {lost['kind']}")
+            del handled[lost["cursor"]]
+    else:
+        events.put(event["kind"])
+    handled[event["cursor"]] = event
+
+
 class Receiver(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         try:
-            events.put(Webhook(SECRET).verify(self.rfile.read(int(self.headers["Content-Length"])), dict(self.headers)))
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            handle(Webhook(SECRET).verify(body, dict(self.headers))["data"])
             self.send_response_only(204)
         except WebhookVerificationError:
             self.send_response_only(401)
@@ -87,13 +105,14 @@ def start_relay(folder: Path) -> subprocess.Popen[bytes]:
     threading.Thread(target=receiver.serve_forever, daemon=True).start()
     (folder / "shop.secret").write_text(SECRET)
     (folder / "relay.toml").write_text(f"""
-        [webhook.shop]
+        [webhook.{ENDPOINT}]
         url = "http://127.0.0.1:{receiver.server_port}/"
         secret_file = "shop.secret"
         after = "{call("GET", "/v1/changes?after=end")["next"]}"
         kinds = ["hold.placed", "transaction.made"]
+        rewinds = true
     """)
-    return subprocess.Popen([sys.executable, "-m", "raftpay_cli", "relay", folder / "relay.toml"])
+    return subprocess.Popen([*RELAY, folder / "relay.toml"])
 
 
 def main() -> None:
@@ -110,7 +129,7 @@ def main() -> None:
         )
     print("transfers of the order:", len(call("GET", f"/v1/transfers?metadata=order={order}")["items"]))
     for _ in range(3):
-        print("webhook:", events.get(timeout=60)["type"])
+        print("webhook:", events.get(timeout=60))
 
 
 if __name__ == "__main__":
@@ -119,3 +138,6 @@ if __name__ == "__main__":
             main()
         finally:
             relay.terminate()
+            relay.wait()
+            # Otherwise the cluster would report that this relay is missing.
+            subprocess.run([*RELAY, "forget", ENDPOINT], stdout=subprocess.DEVNULL, check=False)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -38,6 +39,17 @@ def test_the_marketplace_sells_refunds_and_hears_of_both(up):
         "webhook: transaction.made",
         "webhook: transaction.made",
     ]
+
+
+def test_the_marketplace_drops_repeats_and_undoes_what_was_lost(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["marketplace.py", "http://127.0.0.1:1"])
+    example = runpy.run_path(str(EXAMPLES / "marketplace.py"))
+    safe, lost, rewound, new = ("a-1", 1, "safe"), ("a-2", 2, "lost"), ("b-1", 1, "ledger.rewound"), ("b-2", 2, "new")
+
+    for event in (safe, lost, lost, rewound, safe, new, rewound, new):
+        example["handle"](dict(zip(("cursor", "sequence", "kind"), event, strict=True)))
+
+    assert list(example["events"].queue) == ["safe", "lost", "undo lost", "new"]
 
 
 def test_a_typescript_client_is_generated_from_the_document_compiles_and_pays(up, tmp_path):
