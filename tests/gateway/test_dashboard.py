@@ -1,5 +1,6 @@
 """The dashboard in Firefox, in front of one `raftpay up`."""
 
+import asyncio
 import contextlib
 import re
 import signal
@@ -8,12 +9,13 @@ from urllib.parse import quote, urlencode
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
-from raftpay import Client
+from raftpay import AsyncClient, Client
 from raftpay.drills import tester
 from raftpay.gateway import server
 from raftpay.gateway.gateway import Options
 from raftpay.local.ports import free_ports
-from raftpay.operations import Role
+from raftpay.operations import OfRelay, Operations, RelayAct, Role
+from raftpay.operations.relays import RelayProgress, RelayReport
 from tests.gateway.browser import Browser, raftpay_up
 from tests.gateway.web import in_thread
 
@@ -92,6 +94,19 @@ def test_a_statement_is_opened_by_keyboard_and_has_exact_amounts(up, page):
         ["+90,071,992,547,409.93", "90,071,992,547,409.93"],
     ]
     page.wait_for_text("#totals tr", "EUR390,071,992,547,409.98")
+
+
+def test_the_lag_and_the_error_of_a_relay_are_shown(up, page):
+    async def ask(*request):
+        async with AsyncClient([node["address"] for node in up[0].get("/v1/cluster")["nodes"]]) as client:
+            await client._ask(*request)
+
+    report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start", error=HOSTILE), is_leaving=True)
+    asyncio.run(ask(Operations.report_relay, OfRelay(report)))
+
+    page.wait(lambda: page.texts("#endpoints td")[-2:] == ["host", HOSTILE])
+    assert int(page.texts("#endpoints td")[2].replace(",", "")) >= 5
+    asyncio.run(ask(Operations.steer_relay, RelayAct("forget", "shop")))
 
 
 def test_the_search_finds_ids_references_and_metadata(up, page):

@@ -12,6 +12,7 @@ from raftpay.health.findings import Diagnosis
 from raftpay.health.observed import Observed
 from raftpay.indicators import SAMPLES_MAX
 from raftpay.money.units import decimals_of
+from raftpay.operations.relays import EndpointInfo
 from raftpay.times import timestamp_of
 
 
@@ -43,6 +44,7 @@ class ClusterView(Struct):
     backup_age_s: Annotated[float | None, Meta(description="What a restore would lack; null without a backup.")]
     time: Timestamp
     nodes: list[NodeView]
+    relays: Annotated[list[EndpointInfo], Meta(description="The endpoints of all relays.")]
 
 
 class Window(Asked, frozen=True):
@@ -109,6 +111,7 @@ async def get_cluster(call: Call) -> ClusterView:
         backup_age_s=max((info.behind_s for info in shipping or backups), default=None),
         time=timestamp_of(int(diagnosis.time_s * 10**9)),
         nodes=[_node_view(node, best.commit_index if best else 0) for node in nodes],
+        relays=best.relays if best else [],
     )
 
 

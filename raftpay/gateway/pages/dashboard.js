@@ -67,6 +67,17 @@ function drawFindings({ findings, pending, notes }, isKnown) {
   write(byId("doctor-notes"), lines.join(" "));
 }
 
+function drawRelays(endpoints = []) {
+  const { whole, add } = table({ Endpoint: "text", State: "", "Events behind": "number", Lag: "number", Host: "text", Error: "text" });
+  for (const one of endpoints) {
+    const isWell = one.state === "ok";
+    const word = element("span", { class: isWell ? "" : "bad" }, one.state);
+    add([one.name, word, count(one.lag_events), span(one.lag_s), one.host, withCode(isWell ? "" : one.error)]);
+  }
+  byId("relays").hidden = !endpoints.length;
+  show(byId("endpoints"), whole);
+}
+
 function draw() {
   const [tone, sentence, subline] = verdict();
   const isKnown = tone !== "unknown";
@@ -80,6 +91,7 @@ function draw() {
   if (!state.seen) return;
   const { cluster, diagnosis, activity } = state.seen;
   drawFindings(diagnosis, isKnown);
+  drawRelays(cluster.relays);
   drawCharts({ activity, names: cluster.nodes.map((node) => node.name), testing: state.testing, seconds: windowSeconds(), isKnown });
   if (cluster.id !== null) write(byId("cluster-id"), cluster.id);
   for (const name of ["accounts", "transfers", "holds"]) write(byId(name), count(cluster[name]));
