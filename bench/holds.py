@@ -72,7 +72,7 @@ class Holds:
             ),
             "list_accounts": lambda: queries.list_accounts(AccountsQuery(limit=8190)),
             "list_accounts: a prefix that is nowhere": lambda: queries.list_accounts(AccountsQuery(prefix="-")),
-            "trial_balance": lambda: [line.in_decimal() for line in queries.trial_balance()],
+            "trial_balance": queries.trial_balance,
             "state_digest": ledger.state_digest_in_slices,
         }
         return {name: lambda ask=ask: answer(ask) for name, ask in asked.items()}  # type: ignore[misc]  # mypy infers no default

@@ -20,7 +20,6 @@ from raftpay.ledger.pendings import EXPIRIES_PER_COMMAND_MAX, Pendings, status_a
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import Movement
 from raftpay.ledger.settings import Settings
-from raftpay.ledger.totals import Totals
 from raftpay.ledger.transfers import EXPIRY, KINDS, NO_LINK, NOTE, PENDING, POST, REVERSAL, VOID, balance_change
 from raftpay.ledger.types import Access, Account, Transfer, TransferFlag
 
@@ -67,7 +66,6 @@ class Books:
         "settings",
         "steps",
         "switch",
-        "totals",
         "transaction_id",
         "transfers",
         "volume",
@@ -79,7 +77,6 @@ class Books:
         self.accounts = Accounts()
         self.transfers = Movements(first_number)
         self.histories = Histories(self.accounts, self.transfers)
-        self.totals = Totals(self.accounts, self.transfers)
         self.pendings = Pendings(first_number)
         self.failed_ids: dict[str, Refusal] = {}
         self.volume = 0

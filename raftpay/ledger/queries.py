@@ -38,6 +38,7 @@ from raftpay.ledger.records import (
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, RowQuery
 from raftpay.ledger.slices import Answer, Slices
+from raftpay.ledger.totals import trial_balance
 from raftpay.ledger.transfers import NOTE, PENDING
 from raftpay.ledger.types import TIME_MAX
 
@@ -321,8 +322,8 @@ class Queries:
         cursor_behind = write_cursor(_ACCOUNTS, rows[place] if place < len(rows) else None, newest_first=False)
         return Page([accounts.record(row) for row in found], cursor_behind)
 
-    def trial_balance(self) -> list[CurrencyTotals]:
-        return self._books.totals.lines()
+    def trial_balance(self) -> Slices[list[CurrencyTotals]]:
+        return trial_balance(self._books.accounts, self._books.transfers)
 
     def _account_rows(self, query: AccountQuery, *, with_balances: bool) -> Slices[tuple[AccountRows, str]]:
         """The rows that a page shows, and the cursor after them."""

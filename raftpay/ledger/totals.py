@@ -1,90 +1,56 @@
-"""The trial balance: the sums over all accounts of each currency, maintained as rows are entered.
+"""The trial balance: the sums over all accounts of each currency. They have no upper bound.
 
-A closed block is added once, the open one on request: an answer costs the same with a million accounts as with ten, and
-a transfer costs next to nothing. The sums have no upper bound. `recount` computes them from the accounts themselves, to
-check that the two agree.
+Every answer adds up the balances themselves. Running totals would be cheaper, but they could not show a wrong balance.
 """
 
-from array import array
+from collections import defaultdict
+from operator import add
 from typing import Final
 
 from raftpay import native
+from raftpay.errors import NotCommitted
 from raftpay.ledger.accounts import Accounts
 from raftpay.ledger.movements import Movements
 from raftpay.ledger.records import CurrencyTotals
-from raftpay.ledger.transfers import Block
+from raftpay.ledger.slices import Slices
 
-# Currency -> (pending, posted). Both accounts of a row have the same currency, so debits and credits grow alike.
-Sums = dict[str, tuple[int, int]]
-_COUNTED_AT_ONCE: Final = 4096
-
-
-class Totals:
-    """_closed: the sums up to the last closed block."""
-
-    __slots__ = ("_accounts", "_closed", "_transfers")
-
-    def __init__(self, accounts: Accounts, transfers: Movements) -> None:
-        self._accounts = accounts
-        self._transfers = transfers
-        self._closed: Sums = {}
-
-    def add_block(self, block: Block) -> None:
-        """Adds a block that has just been closed."""
-        for currency, (pending, posted) in self._moved(block).items():
-            before = self._closed.get(currency, (0, 0))
-            self._closed[currency] = before[0] + pending, before[1] + posted
-
-    def begin_with_balances(self) -> None:
-        """Starts from the accounts as they stand. Raises ValueError if debits and credits differ."""
-        moved = self._moved(self._transfers.open)
-        for line in recount(self._accounts):
-            if (line.debits_pending, line.debits_posted) != (line.credits_pending, line.credits_posted):
-                raise ValueError(f"debits and credits in {line.currency} differ: {line}")
-            pending, posted = moved[line.currency]
-            self._closed[line.currency] = line.debits_pending - pending, line.debits_posted - posted
-
-    def lines(self) -> list[CurrencyTotals]:
-        """One line per currency, by name."""
-        moved = self._moved(self._transfers.open)
-        lines = []
-        for currency, accounts in sorted(self._accounts.counts.items()):
-            closed, recent = self._closed.get(currency, (0, 0)), moved[currency]
-            pending, posted = closed[0] + recent[0], closed[1] + recent[1]
-            lines.append(CurrencyTotals(currency, accounts, pending, posted, pending, posted))
-        return lines
-
-    def _moved(self, block: Block) -> Sums:
-        """The changes by the rows of the block."""
-        names = self._accounts.shared_currencies
-        sums = dict.fromkeys(names, (0, 0))
-        if native.IS_COMPILED:
-            return sums | native.applying.moved(block, self._accounts.currencies, len(names) == 1)
-        for offset, currency in enumerate(map(self._accounts.currencies.__getitem__, block.debits)):
-            pending, posted = block.change(offset)
-            sums[currency] = sums[currency][0] + pending, sums[currency][1] + posted
-        return sums
+# By currency: the number of accounts, then the sums of their balance columns.
+Sums = dict[str, list[int]]
+# Either takes a millisecond or two.
+_ACCOUNTS_AT_ONCE: Final = 65_536 if native.IS_COMPILED else 2048
 
 
-def _sum_of(amounts: "array[int]") -> int:
-    return native.applying.sum_of(amounts) if native.IS_COMPILED else sum(amounts)
+def trial_balance(accounts: Accounts, transfers: Movements) -> Slices[list[CurrencyTotals]]:
+    """One line per currency, by name, as of the first slice.
 
-
-def recount(accounts: Accounts) -> list[CurrencyTotals]:
-    """The same lines summed over the accounts: a third of a second for a million."""
-    sums: dict[str, list[int]] = {}
-
-    def add(currency: str, *numbers: int) -> None:
-        line = sums.setdefault(currency, [0] * len(numbers))
-        for place, number in enumerate(numbers):
-            line[place] += number
-
-    for first in range(0, len(accounts), _COUNTED_AT_ONCE):
-        part = slice(first, first + _COUNTED_AT_ONCE)
-        currencies, columns = accounts.currencies[part], [column[part] for column in accounts.balance_columns()]
-        if len(set(currencies)) == 1:
-            add(currencies[0], len(currencies), *map(_sum_of, columns))
-        else:
-            for currency, *balances in zip(currencies, *columns, strict=True):
-                add(currency, 1, *balances)
+    Nothing is copied. What is entered between two slices is subtracted again, for the accounts that are yet to be
+    summed. Raises NotCommitted if those rows have already left the memory.
+    """
+    count = len(accounts)
+    sums: Sums = defaultdict(lambda: [0] * 5)
+    for first in range(0, count, _ACCOUNTS_AT_ONCE):
+        if first:
+            seen = len(transfers)
+            yield
+            if seen < transfers.firsts[0]:
+                raise NotCommitted("the ledger moved on too far while its accounts were summed; ask again")
+            for block, offset in transfers.places(range(seen, len(transfers))):
+                pending, posted = block.change(offset)
+                for column, account in ((1, block.debits[offset]), (3, block.credits[offset])):
+                    if first <= account < count:
+                        line = sums[accounts.currencies[account]]
+                        line[column] -= pending
+                        line[column + 1] -= posted
+        for currency, line in _sums_of(accounts, first, min(count, first + _ACCOUNTS_AT_ONCE)).items():
+            sums[currency] = list(map(add, sums[currency], line))
     return [CurrencyTotals(currency, *sums[currency]) for currency in sorted(sums)]
+
+
+def _sums_of(accounts: Accounts, first: int, end: int) -> Sums:
+    if native.IS_COMPILED:
+        return native.applying.sums_of(accounts, first, end)
+    rows: dict[str, list[int]] = defaultdict(list)
+    for row in range(first, end):
+        rows[accounts.currencies[row]].append(row)
+    columns = accounts.balance_columns()
+    return {name: [len(own), *(sum(map(one.__getitem__, own)) for one in columns)] for name, own in rows.items()}

@@ -239,27 +239,30 @@ def replay(books, block):
 
 @cython.final
 cdef class _Sums:
-    cdef wide pending, posted
+    cdef wide of[5]
 
 
-def moved(block, list currencies not None, bint has_one_currency):
-    """As Totals._moved, for the currencies that the block has."""
-    cdef const int32_t[::1] debits = block.debits
-    cdef const uint16_t[::1] flags = block.flags
-    cdef const int64[::1] amounts = block.amounts, reserved = block.target_amounts
-    cdef Py_ssize_t place
+def sums_of(accounts, Py_ssize_t first, Py_ssize_t end):
+    """As in ledger/totals.py."""
+    cdef Balances of = _balances_of(accounts)
+    cdef list currencies = accounts.currencies
+    cdef Py_ssize_t row, column
     cdef _Sums sums = None
     cdef dict found = {}
-    assert len(debits) == len(flags) == len(amounts) == len(reserved)
-    for place in range(len(debits)):
-        if sums is None or not has_one_currency:
-            assert 0 <= debits[place] < len(currencies)
-            sums = found.get(currencies[debits[place]])
+    cdef object currency = None
+    assert 0 <= first <= end <= min(len(currencies), *map(len, accounts.balance_columns()))
+    for row in range(first, end):
+        if sums is None or currencies[row] is not currency:
+            currency = currencies[row]
+            sums = found.get(currency)
             if sums is None:
-                sums = found[currencies[debits[place]]] = _Sums()
-        sums.pending += _pending_change(flags[place], amounts[place], reserved[place])
-        sums.posted += _posted_change(flags[place], amounts[place])
-    return {currency: (_int_of(sums.pending), _int_of(sums.posted)) for currency, sums in found.items()}
+                sums = found[currency] = _Sums()
+        sums.of[0] += 1
+        sums.of[1] += of.debits_pending[row]
+        sums.of[2] += of.debits_posted[row]
+        sums.of[3] += of.credits_pending[row]
+        sums.of[4] += of.credits_posted[row]
+    return {currency: [_int_of(sums.of[column]) for column in range(5)] for currency, sums in found.items()}
 
 
 cdef class Tables:

@@ -433,13 +433,3 @@ def selected(column, const uint8_t[::1] is_kept not None):
 cdef object _int_of(wide number):
     cdef object high = <int64>(number >> 64)
     return <int64>number if -AMOUNT_MAX <= number <= AMOUNT_MAX else (high << 64) + <uint64>number
-
-
-def sum_of(array amounts not None):
-    """As `sum`, for a column of 64 bits."""
-    assert amounts.ob_descr.itemsize == 8
-    cdef Py_ssize_t place
-    cdef wide found = 0
-    for place in range(Py_SIZE(amounts)):
-        found += amounts.data.as_longlongs[place]
-    return _int_of(found)

@@ -272,8 +272,9 @@ def _digest(ledger: Ledger, at: Setting, _: object) -> Slices[operations.StateDi
     return operations.StateDigest(at.index, (yield from ledger.state_digest_in_slices()))
 
 
-def _trial_balance(ledger: Ledger, at: Setting, _: object) -> object:
-    return {"index": at.index, "totals": [line.in_decimal() for line in ledger.trial_balance()]}
+def _trial_balance(ledger: Ledger, at: Setting, _: object) -> Slices[object]:
+    lines = yield from ledger.queries.trial_balance()
+    return {"index": at.index, "totals": [line.in_decimal() for line in lines]}
 
 
 def _access_list(ledger: Ledger, at: Setting, _: object) -> list[operations.AccessInfo]:

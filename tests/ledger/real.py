@@ -127,10 +127,7 @@ class RealBooks:
         return self.all_pages(self.ledger.list_accounts, query)
 
     def trial_balance(self) -> list[CurrencyTotals]:
-        """The sums that are kept, which are those of the accounts."""
-        totals = self.ledger.trial_balance()
-        assert totals == self.ledger.recount()
-        return totals
+        return self.ledger.trial_balance()
 
     def next_expiry(self) -> int | None:
         return self.ledger.next_expiry

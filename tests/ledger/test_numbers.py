@@ -114,4 +114,4 @@ def test_transfers_go_on_when_all_that_was_ever_moved_passes_63_bits() -> None:
 
     assert pay(ledger, Transfer("fits", "a", "c", 1)) == [0]
     assert pay(ledger, Transfer("overflows", "a", "b", 1)) != [0]
-    assert ledger.trial_balance() == ledger.recount()
+    assert ledger.trial_balance()[0].debits_posted == ledger.trial_balance()[0].credits_posted > AMOUNT_MAX

@@ -1,7 +1,10 @@
-"""The trial balance from sums that are kept. Every run against the twin holds that they are those of the accounts."""
+"""The trial balance sums the accounts, in slices."""
+
+import random
 
 import pytest
 
+from raftpay.errors import NotCommitted
 from raftpay.ledger import (
     AMOUNT_MAX,
     Account,
@@ -11,7 +14,10 @@ from raftpay.ledger import (
     CurrencyTotals,
     Ledger,
     Transfer,
+    TransferFlag,
+    totals,
 )
+from raftpay.ledger.slices import at_once
 from raftpay.ledger.window import WindowSizes
 
 
@@ -35,18 +41,60 @@ def test_sums_pass_all_that_an_account_can_hold(sizes: WindowSizes) -> None:
     assert ledger.trial_balance() == restored.trial_balance() == ledger.recount() == expected
 
 
-def test_a_balance_that_changed_by_itself_shows_when_counted_again() -> None:
+@pytest.mark.parametrize("column", range(4))
+def test_a_balance_that_changed_by_itself_shows(column: int) -> None:
     ledger = ledger_of_the_rich(WindowSizes())
 
-    ledger._books.accounts.debits_posted[0] ^= 1 << 40
+    ledger._books.accounts.balance_columns()[column][9] ^= 1
 
-    (line,) = ledger.recount()
-    assert line.debits_posted != line.credits_posted
+    assert not ledger.trial_balance()[0].is_balanced
 
 
-def test_books_do_not_begin_with_debits_that_differ_from_the_credits() -> None:
-    books = ledger_of_the_rich(WindowSizes())._books
-    books.accounts.debits_posted[0] -= 1
+def test_the_answer_is_that_of_its_first_slice_whatever_is_paid_meanwhile(monkeypatch) -> None:
+    monkeypatch.setattr(totals, "_ACCOUNTS_AT_ONCE", 3)
+    ledger, dice = Ledger(sizes=WindowSizes(4, 8)), random.Random(1)
+
+    def go_on() -> None:
+        """Two more accounts; a payment, and holds that are posted, voided, left to expire and left open."""
+        count = ledger.account_count
+        opened = CreateAccounts([Account(f"a{count}", "EUR"), Account(f"a{count + 1}", "USD")])
+        events = []
+        for number, (flags, timeout_s) in enumerate([(0, 0), *((TransferFlag.PENDING, s) for s in (0, 0, 1, 0))]):
+            debit, credit = dice.choices(range(number % 2, count + 2, 2), k=2)
+            events.append(Transfer(f"{count}-{number}", f"a{debit}", f"a{credit}", 9, flags=flags, timeout_s=timeout_s))
+        events.append(Transfer(f"p{count}", "", "", 4, flags=TransferFlag.POST_PENDING, target_id=f"{count - 2}-1"))
+        events.append(Transfer(f"v{count}", "", "", 9, flags=TransferFlag.VOID_PENDING, target_id=f"{count - 2}-2"))
+        ledger.apply(Command(ledger.time + 2 * 10**9, [opened, CreateTransfers(events)]))
+
+    for _ in range(15):
+        go_on()
+    expected, slices = ledger.trial_balance(), ledger.queries.trial_balance()
+    for _ in range(9):
+        next(slices)
+        go_on()
+
+    assert at_once(slices) == expected
+    assert all(line.is_balanced and line.debits_pending and line.debits_posted for line in expected)
+
+
+def test_there_is_no_answer_if_rows_came_and_left_between_two_slices(monkeypatch) -> None:
+    monkeypatch.setattr(totals, "_ACCOUNTS_AT_ONCE", 3)
+    ledger = ledger_of_the_rich(WindowSizes(2, 4))
+    slices, transfers = ledger.queries.trial_balance(), ledger._books.transfers
+    next(slices)
+    ledger.apply(Command(ledger.time + 9, [CreateTransfers([Transfer(f"u{n}", "a1", "a0", 1) for n in range(3)])]))
+    while len(transfers.blocks) > 1:
+        transfers.take_first_block()
+
+    with pytest.raises(NotCommitted, match="ask again"):
+        next(slices)
+
+
+def test_a_snapshot_whose_debits_differ_from_its_credits_is_refused(monkeypatch) -> None:
+    """Even if the replay of its rows finds nothing, as with a fault that is older than they are."""
+    monkeypatch.setattr("raftpay.ledger.restoring._Loading._replay", lambda _: [])
+    ledger = ledger_of_the_rich(WindowSizes())
+    ledger._books.accounts.debits_posted[1] += 1
 
     with pytest.raises(ValueError, match="debits and credits in EUR differ"):
-        books.totals.begin_with_balances()
+        ledger.load(ledger.image().chunks())
