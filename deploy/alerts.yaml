@@ -5,6 +5,14 @@
 groups:
   - name: raftpay
     rules:
+      - alert: RaftpayEntryFailed
+        expr: >-
+          max_over_time(raftpay_condition{condition="entry_failed"}[2m]) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} cannot apply a log entry"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#entry_failed"
       - alert: RaftpayNoLeader
         expr: >-
           max by (job) (raftpay_is_leader * (raftpay_sample_age_seconds < bool 10)) == 0 or max by (job)

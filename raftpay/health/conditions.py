@@ -65,6 +65,17 @@ class HealthCondition:
 
 # The most urgent first.
 CONDITIONS: Final = {
+    "entry_failed": HealthCondition(
+        "{node} cannot apply a log entry",
+        Alert("EntryFailed", "1m", 'max_over_time(raftpay_condition{condition="entry_failed"}[2m]) == 1'),
+        "Its log has the exception, the entry and its caller. If the others have a leader that takes payments, run "
+        "`raftpay node rebuild --name {node}`. If not, rebuild nothing: install a corrected release, or stop all nodes "
+        "and run `raftpay recover plan DIR… --to-index N`, with the last entry before it.",
+        when="The entry raised an exception in its last run. That is a bug, or faulty memory.",
+        effect="Payments stop if most nodes fail there.",
+        is_critical=True,
+        sign=lambda status: status.failed_entry and f"In its last run, {status.failed_entry}",
+    ),
     "no_quorum": HealthCondition(
         "no node leads",
         Alert(

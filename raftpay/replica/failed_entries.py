@@ -24,7 +24,7 @@ from raftpay.storage.journal import Entry
 
 logger = logging.getLogger("raftpay.node")
 
-# A node that has failed twice waits so long before it applies anything, or it would never be up when somebody asks.
+# After such an end a node waits so long before it applies anything, or it would never be up when somebody asks.
 PAUSE_S: Final = 30.0
 _NAME: Final = "failed-entry"
 _LOGGED_MAX: Final = 20
@@ -45,17 +45,16 @@ class LoggedEvent(Struct, frozen=True):
 class FailedEntry(Struct, frozen=True):
     """The note. cause: the type and place of the exception; its message may have what a monitor must not see.
 
-    release: that failed. is_repeated: not for the first time.
+    release: that failed.
     """
 
     index: int
     cause: str
     release: str
-    is_repeated: bool
 
     @property
     def is_hopeless(self) -> bool:
-        return self.is_repeated and self.release == raftpay.__version__
+        return self.release == raftpay.__version__ and not self.cause.startswith("MemoryError")
 
     def __str__(self) -> str:
         return f"entry {self.index} raised {self.cause}; the last one before it is {self.index - 1}"
@@ -87,7 +86,7 @@ def _events_of(index: int, request: Request) -> Iterator[LoggedEvent]:
 def note_failure(disk: Disk, error: EntryFailedError) -> None:
     """Log it, and leave the note if the disk allows."""
     entry = Entry(error.index, 0, error.payload)
-    events, earlier = list(events_in([entry])), try_read_failure(disk)
+    events = list(events_in([entry]))
     logger.critical("entry %d raised", entry.index, exc_info=error.__cause__)
     log_line(
         logger,
@@ -98,9 +97,7 @@ def note_failure(disk: Disk, error: EntryFailedError) -> None:
         events=len(events),
         first=", ".join(f"{event.kind} {event.id[:100]!r}" for event in events[:_LOGGED_MAX]),
     )
-    note = FailedEntry(
-        entry.index, error.cause, raftpay.__version__, earlier is not None and earlier.index == entry.index
-    )
+    note = FailedEntry(entry.index, error.cause, raftpay.__version__)
     with suppress(StorageError):
         save_durably(disk, _NAME, msgspec.json.encode(note))
 

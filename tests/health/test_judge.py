@@ -86,6 +86,7 @@ def endpoint(**fields):
 # What shows in the nodes' statuses: the condition, the exit code of `status`, and the story. tests/test_prometheus.py
 # gives the metrics of the same stories to promtool.
 REPORTED = [
+    ("entry_failed", 0, lambda s: s.says("n2", failed_entry="entry 5 raised KeyError")),
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its lease has ended")),
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its disk is full")),
     ("ledger_closed", 3, lambda s: s.says(ALL, epoch=EpochInfo(is_open=False, is_ended=True))),

@@ -60,8 +60,7 @@ def test_a_node_names_the_entry_until_it_is_past_it(run_cluster, unlucky, caplog
             assert (
                 "raised KeyError in planted_bug (test_failed_entries.py:" in node.service.overview.status().failed_entry
             )
-            while "applying nothing for" not in caplog.text:
-                node = await restart_failed(cluster)
+            assert "applying nothing for" in caplog.text
 
             unlucky.clear()
             while any(one.raft.failure.done() for one in cluster.nodes.values()):
