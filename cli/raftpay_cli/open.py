@@ -49,6 +49,9 @@ def open(settings: Settings, yes: bool, replaces: str | None) -> int:
         client.open_books(replaces=named, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
         settings.settle("The ledger is open.")
     say("The ledger is open.")
+    if not found.epoch.is_admitted:
+        first = "" if found.epoch.is_copy else " First bring back what was lost: `raftpay reconcile --old DIR --apply`."
+        say(f"Gateways refuse writes until `raftpay admit`, or a restart with --lineage.{first}")
     return ExitCode.OK
 
 

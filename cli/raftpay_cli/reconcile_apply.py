@@ -22,6 +22,7 @@ from raftpay_cli.unapplied import unapplied_tables
 # JSON has all of them.
 _SHOWN: Final = 20
 _FIRST_LENGTH_MAX: Final = 48
+_TOLD_EVERY: Final = 50_000
 _AGAIN: Final = "Some of it may have come back. Run the same command again: it brings back the rest"
 
 
@@ -35,7 +36,7 @@ def apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, mo
     status, make = client.status(), partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
     if old.replica.machine.epoch.is_copy and not status.epoch.is_copy:
         raise ConfigError("--old names a test copy, whose payments were not real. Nothing was changed")
-    plan = rest = summed_up(make(), with_ids=settings.is_json)
+    plan = rest = summed_up(_counted("Planned", make()), with_ids=settings.is_json)
     if unknown := set(choices.skip) - choices.matched - {"*"}:
         raise ConfigError(f"--skip {', '.join(sorted(unknown))} matches nothing that is missing. Nothing was changed")
     if not settings.is_json:
@@ -44,11 +45,15 @@ def apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, mo
     if plan.count and not mode.dry_run:
         if not status.epoch.is_open and not client.opening().epoch.is_open:
             raise Rejected("the ledger is not open: run `raftpay open`, and then this again. Nothing was changed")
+        if settings.is_json and not mode.yes:
+            raise ConfigError("--json asks nothing: read the plan with --dry-run, then add --yes. Nothing was changed")
         if not mode.yes and not is_wanted(f"Bring back these {plan.count:,}?"):
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
         try:
-            refused = bring_back(make, client, planned_at=status.ledger_time, keeps_going=mode.keep_going)
+            refused = bring_back(
+                lambda: _counted("Sent", make()), client, planned_at=status.ledger_time, keeps_going=mode.keep_going
+            )
             rest = summed_up(make(), with_ids=settings.is_json)
         except (NotCommitted, OutcomeUnknown) as error:
             raise OutcomeUnknown(error.args[0], _AGAIN) from error
@@ -63,6 +68,13 @@ def apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, mo
     for line in _advice(rest, refused, mode, is_admitted=bool(status.epoch.is_admitted)):
         say(line)
     return code
+
+
+def _counted(verb: str, items: Iterator[Item]) -> Iterator[Item]:
+    for count, item in enumerate(items, 1):
+        yield item
+        if not count % _TOLD_EVERY:
+            say(f"{verb} {count:,}")
 
 
 def _value(plan: Plan, rest: Plan, refused: Sequence[Item]) -> dict[str, Any]:  # Any: what json carries

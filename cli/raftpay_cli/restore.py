@@ -233,7 +233,7 @@ def advice(books: Restored, *, is_restored: bool, is_rewound: bool = False) -> s
     after = f"after {moment(books.time)}" if books.time else "since the cluster began"
     missing = (
         f"Payments made {after} are left out. Do not send them all again, which would repeat what you are undoing: "
-        "`raftpay reconcile --old URL --mistake ID --csv lost.csv` brings back those that do not depend on the mistake."
+        "`raftpay reconcile --old URL --mistake ID --apply` brings back those that do not depend on the mistake."
         if is_rewound
         else f"Payments acknowledged {after} may be missing. Send them again under the same ids: none is paid twice."
     )

@@ -95,7 +95,8 @@ def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> i
     else:
         say(
             f"This cluster has taken over. Payments made after {moment(epoch.time)} may be missing, and nothing older. "
-            "Once a disk of the other cluster can be read, `raftpay reconcile` says which."
+            "If disks of the other cluster can be read, `raftpay reconcile --old DIR --apply` brings them back. "
+            "Gateways refuse writes until `raftpay admit`."
         )
     return ExitCode.OK
 

@@ -199,8 +199,10 @@ class _Planner(Comparison):
 
     def _items_of(self, units: Sequence[list[Change]]) -> Iterator[Item]:
         events = [event for unit in units for event in unit]
-        ids = [event.transfer.id for event in events if event.transfer is not None]
-        records = [record for part in _parts(ids) for record in self._old.lookup_transfers(part) if record]
+        placed = [event.transfer for event in events if event.transfer is not None]
+        # An event does not say how its hold has ended.
+        holds = _looked_up(self._old.lookup_transfers, [record.id for record in placed if record.pending_status])
+        records = [holds.get(record.id) or record for record in placed]
         findings = {found.record.id: found for part in _parts(records) for found in self.made_before(part)}
         ids = [*findings, *(event.transaction.id for event in events if event.transaction is not None)]
         spent = {id_ for id_, result in _looked_up(self._live.lookup_refusals, ids).items() if result}
