@@ -15,7 +15,7 @@ from raftpay.service.calls import OVERLOADED, PROTOCOL
 # How often to check for clients that have kept the node waiting too long.
 LOOK_EVERY_S: Final = 1.0
 # So many connections of a caller may leave their replies unread until the time limit, whatever the budget.
-_SLOW_READERS: Final = 4
+_SLOW_READERS: Final = 2
 
 
 class Client(Protocol):

@@ -37,7 +37,11 @@ ITEMS_PER_PAGE_MAX: Final = 2048
 _HEAVY_ROWS: Final = 64
 _PACKED_ROWS_MIN: Final = 4
 
-_AS_STORED: Final = [name for name in TransferColumns.__struct_fields__ if name in Movement.__struct_fields__]
+_AS_STORED: Final = [
+    name for name in TransferColumns.__struct_fields__ if name in Movement.__struct_fields__
+]  # In characters. Posts and reversals inherit metadata, so a chain may have eight times as much as a request.
+_LONG_CHAIN_METADATA: Final = 4 << 20
+
 _LINKED: Final = int(TransferFlag.LINKED)
 _IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
 _KINDS: Final[dict[int, tuple[str, PendingStatus]]] = {
@@ -109,11 +113,13 @@ class _Chains(NamedTuple):
 
 
 class Changes:
-    """Holds nothing but the books and the ways to read them."""
+    """Holds no state of the ledger."""
 
     def __init__(self, books: Books, history: History, queries: Queries) -> None:
         self._books, self._history, self._queries = books, history, queries
         self.start = Position(books.transfers.first_number, 0)
+        # The pages that have met a long chain. Only the first goes on, because each may take 200 MB.
+        self._long: dict[_Page, None] = {}
 
     @property
     def extent(self) -> Position:
@@ -155,6 +161,18 @@ class Changes:
         """
         lineage, end = lineages.after(sum(at))
         page = _Page(self, at, lineage=lineage, prefix=prefix)
+        try:
+            since = yield from self._fill(page, end, limit=limit, prefix=prefix, since=since)
+        finally:
+            self._long.pop(page, None)
+        cursor = lineages.cursor_at(page.at)
+        return PackedPage(
+            page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at), columns=page.columns
+        )
+
+    def _fill(self, page: "_Page", end: Position | None, *, limit: int, prefix: str, since: int) -> Slices[int]:
+        """Returns `since`, or 0 once an event of that time has come."""
+        at = page.at
         chains: _Chains | None = None
         limit, last = min(limit, ITEMS_PER_PAGE_MAX), sum(at) + EVENTS_PER_PAGE_MAX
         while page.count < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
@@ -164,7 +182,7 @@ class Changes:
             if chains is None and page.at.row < self.extent.row:
                 # Rows with much metadata fill a page soon, and the rest would be read in vain.
                 count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
-                chains = yield from self._chains(page.at.row, count if prefix or since else min(count, room), prefix)
+                chains = yield from self._chains(page, count if prefix or since else min(count, room), prefix)
             elif chains is None or self._is_account_next(page.at, chains):
                 yield from page.add_accounts()
             else:
@@ -176,13 +194,11 @@ class Changes:
                 since = 0
             elif since:
                 page.items.clear()
-        cursor = lineages.cursor_at(page.at)
-        return PackedPage(
-            page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at), columns=page.columns
-        )
+        return since
 
-    def _chains(self, first: int, count: int, prefix: str) -> Slices[_Chains]:
-        """About so many rows from this one on, with at least one whole chain."""
+    def _chains(self, page: "_Page", count: int, prefix: str) -> Slices[_Chains]:
+        """About so many rows from the page's position on, with at least one whole chain."""
+        first, size = page.at.row, 0
         chains = _Chains(first, BalancedColumns(), [], [])
         while not chains.ends:
             yield
@@ -193,6 +209,10 @@ class Changes:
             chains.ends.extend([row for row, is_linked in enumerate(_links(found), first + 1) if not is_linked])
             chains.are_shown.extend(self._are_shown(found, prefix) if prefix else ())
             first, count = last, 2 * count
+            if not chains.ends and (size := size + sum(map(len, found["metadata"]))) > _LONG_CHAIN_METADATA:
+                self._long[page] = None
+                while next(iter(self._long)) is not page:
+                    yield
         return chains
 
     def _are_shown(self, rows: BalancedColumns, prefix: str) -> list[bool]:

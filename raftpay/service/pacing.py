@@ -1,6 +1,7 @@
-"""Slows down the writes that cost much more than their size shows. Group commit asks which connections must wait.
+"""Slows down the writes that cost much more than their size shows. Group commit asks which requests must wait.
 
-1. While much metadata waits to be sealed, each caller may add only a little more.
+1. While much metadata waits to be sealed, each caller may add only a little more. A post or a reversal inherits the
+   metadata of its target, so a request needs room for the most that it could store, and is charged what it did store.
 2. After a slow command, the large requests of its caller wait about as long again, if other callers are writing.
 3. A request with much metadata is refused for now if the leader lacks the memory to apply and seal it.
 """
@@ -11,7 +12,7 @@ from typing import Final
 
 from raftpay.config import KIB, MIB
 from raftpay.ledger import Ledger
-from raftpay.ledger.types import CALLERS_VERSION
+from raftpay.ledger.types import METADATA_BYTES_MAX
 from raftpay.service.calls import Outlet
 from raftpay.service.write_queue import QueuedWrite
 
@@ -39,6 +40,8 @@ class Pacing:
         # By caller: bytes of the allowance that ends at _renewal_s.
         self._spent: Counter[str] = Counter()
         self._renewal_s = 0.0
+        # The metadata in memory after the last command, while sealing is behind.
+        self._stored: int | None = None
         # By caller: when its last write ended, and until when it rests.
         self._wrote_s: dict[str, float] = {}
         self._rests_s: dict[str, float] = {}
@@ -47,21 +50,22 @@ class Pacing:
     def _is_behind(self) -> bool:
         return len(self._ledger.cuts) > 1 and self._ledger.unsealed_metadata_bytes > UNSEALED_BYTES_MAX
 
-    def held(self, writes: Iterable[QueuedWrite]) -> set[Outlet]:
-        """The connections whose requests must stay in the queue for now."""
-        held, is_behind = set[Outlet](), self._is_behind
+    def held(self, writes: Iterable[QueuedWrite]) -> set[QueuedWrite]:
+        """The requests that must stay in the queue for now, and those behind them on their connections."""
+        held, is_behind = set[QueuedWrite](), self._is_behind
         if not is_behind and not self._rests_s:
             return held
         now_s = self._clock()
         self._rests_s = {name: end_s for name, end_s in self._rests_s.items() if end_s > now_s}
         if now_s >= self._renewal_s:
             self._spent, self._renewal_s = Counter(), now_s + 1
-        spent = self._spent.copy()
+        spent, outlets = self._spent.copy(), set[Outlet]()
         for write in writes:
             name, cost = write.call.caller.name, is_behind * _metadata_bytes_max(write)
             is_resting = name in self._rests_s and write.request.weight > self._small_events_max
-            if is_resting or (cost and spent[name] + cost > ALLOWANCE_BYTES):
-                held.add(write.call.outlet)
+            if write.call.outlet in outlets or is_resting or (cost and spent[name] + cost > ALLOWANCE_BYTES):
+                held.add(write)
+                outlets.add(write.call.outlet)
             else:
                 spent[name] += cost
         return held
@@ -78,11 +82,13 @@ class Pacing:
 
     def ended(self, batch: Sequence[QueuedWrite], took_s: float) -> None:
         """The command of these requests has been applied. took_s: since it was proposed, less the network's part."""
-        now_s, is_behind = self._clock(), self._is_behind
+        now_s, ledger, before = self._clock(), self._ledger, self._stored
+        self._stored = ledger.unsealed_metadata_bytes + ledger.count_open_metadata_bytes() if self._is_behind else None
+        grown = self._stored - before if before and self._stored else 0
         for write in batch:
             self._wrote_s[write.call.caller.name] = now_s
-            if is_behind and (cost := _metadata_bytes_max(write)) <= ALLOWANCE_BYTES:
-                self._spent[write.call.caller.name] += cost
+            if grown > 0:
+                self._spent[write.call.caller.name] += min(grown, _metadata_bytes_max(write))
         if took_s > _USUAL_S:
             self._wrote_s = {name: at_s for name, at_s in self._wrote_s.items() if at_s > now_s - took_s - _RECENT_S}
             if len(self._wrote_s) > 1:
@@ -91,5 +97,4 @@ class Pacing:
 
 
 def _metadata_bytes_max(write: QueuedWrite) -> int:
-    request = write.request
-    return max(request.size_bytes, request.heavy_kib * KIB) if request.version >= CALLERS_VERSION else 0
+    return 0 if write.request.is_plain else write.request.event_count * METADATA_BYTES_MAX

@@ -15,6 +15,7 @@ from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger.ledger import version_of
 from raftpay.ledger.logged import HAS_METADATA, encode_events, scan_transactions, scan_transfers
 from raftpay.ledger.metadata import is_metadata
+from raftpay.ledger.transfers import TARGETED
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,
     CALLERS_VERSION,
@@ -98,6 +99,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     version: the first version of commands that can hold it. feature: what needs that version, for a message.
     by: the encoded name of its caller, which follows a batch of events in the log; size_bytes includes it.
     heavy_kib: about how much metadata its rows store, if that is unusually much for their number; otherwise 0.
+    is_plain: its rows are known to store no metadata, not even that of their targets.
     """
 
     encoded: msgspec.Raw
@@ -109,6 +111,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     feature: str = ""
     by: bytes = b""
     heavy_kib: int = 0
+    is_plain: bool = False
 
     @property
     def weight(self) -> int:
@@ -138,7 +141,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
         encoded = b"\x92\x02" + events
         if flags & (HAS_METADATA | _MAKER_ONLY):
             return _checked(encoded, count, _feature(flags))
-        return CheckedRequest(msgspec.Raw(encoded), len(encoded), count)
+        return CheckedRequest(msgspec.Raw(encoded), len(encoded), count, is_plain=not flags & TARGETED)
     try:
         check_pairs(events, Transfer)
         transfers = _transfers_decoder.decode(events)

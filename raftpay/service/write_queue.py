@@ -58,7 +58,7 @@ class _Line(Struct, gc=False):
 class WriteQueue:
     """size_bytes, event_count: of all requests in the queue, by their weight. size_bytes_max: its capacity.
 
-    small_events_max: a request with more events is large. held: the connections whose requests are not taken.
+    small_events_max: a request with more events is large. held: those that are not taken for now.
     """
 
     def __init__(self, *, size_bytes_max: int, small_events_max: int, requests_max: int) -> None:
@@ -68,7 +68,7 @@ class WriteQueue:
         self._lines: dict[Outlet, _Line] = {}
         # How many of them each caller has.
         self._line_counts: dict[str, int] = {}
-        self.held: set[Outlet] = set()
+        self.held: set[QueuedWrite] = set()
         # The turn of the last request taken.
         self._turn = 0
         self.size_bytes = self.event_count = 0
@@ -109,7 +109,7 @@ class WriteQueue:
     @property
     def has_due(self) -> bool:
         """Whether any request is not held."""
-        return bool(self._lines) and not self._lines.keys() <= self.held
+        return len(self._writes) > len(self.held)
 
     @property
     def has_large(self) -> bool:
@@ -122,14 +122,13 @@ class WriteQueue:
         """
         if self.event_count <= events_max and self.size_bytes <= size_bytes_max and not self.held:
             return self.take_all()
-        large = {write.call.outlet for write in self._writes if write.request.weight > self.small_events_max}
-        return self._take(
-            events_max, size_bytes_max, large - self.held or self._lines.keys() - self.held, only_small=False
-        )
+        due = (write for write in self._writes if write not in self.held)
+        large = {write.call.outlet for write in due if write.request.weight > self.small_events_max}
+        return self._take(events_max, size_bytes_max, large or set(self._lines), only_small=False)
 
     def take_small(self, events_max: int, size_bytes_max: int) -> list[QueuedWrite]:
         """As many as fit of the small requests that are not behind a large one of their connection; perhaps none."""
-        return self._take(events_max, size_bytes_max, self._lines.keys() - self.held, only_small=True)
+        return self._take(events_max, size_bytes_max, set(self._lines), only_small=True)
 
     def _take(self, events: int, size_bytes: int, outlets: set[Outlet], *, only_small: bool) -> list[QueuedWrite]:
         """outlets: whose requests may go. One that is passed over leaves the set, so that its order is kept."""
@@ -140,7 +139,7 @@ class WriteQueue:
             fits = request.weight <= events and request.size_bytes <= size_bytes
             # A large request alone may exceed the first limit, never the second: a message is smaller than an entry.
             may_go = (fits and request.weight <= self.small_events_max) if only_small else (fits or not batch)
-            if outlet not in outlets or not may_go:
+            if outlet not in outlets or not may_go or write in self.held:
                 outlets.discard(outlet)
                 left.append(write)
                 continue

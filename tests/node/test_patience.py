@@ -82,8 +82,8 @@ def test_the_caller_that_holds_most_loses_its_connections(patience: Patience) ->
         patience.stopped_taking(reader, 0.0)
         patience.limit_replies()
 
-    for clients in (uploads, readers):
-        assert [place for place, client in enumerate(clients) if client.told] == [1, 2]
+    assert [place for place, client in enumerate(uploads) if client.told] == [1, 2]
+    assert [place for place, client in enumerate(readers) if client.told] == [1, 2, 3, 4]
 
 
 def test_answers_must_be_taken_bit_by_bit(patience: Patience) -> None:

@@ -1,0 +1,204 @@
+"""A caller gains nothing by opening more connections, and waits for what its requests cost."""
+
+import time
+
+import pytest
+from msgspec.msgpack import encode
+
+from raftpay import AsyncClient
+from raftpay.config import MIB, LimitsConfig
+from raftpay.errors import Rejected, TooLargeError
+from raftpay.fronts.rpc import ClientFront
+from raftpay.fronts.rpc_calls import RpcCall
+from raftpay.fronts.turns import TURN_S
+from raftpay.ledger import CreateTransfers, Ledger, Transaction, Transfer, TransferFlag
+from raftpay.ledger.slices import at_once
+from raftpay.ledger.window import WindowSizes
+from raftpay.replica.epochs import Epoch
+from raftpay.service.callers import known_client
+from raftpay.service.pacing import Pacing
+from raftpay.service.questions import HEAVY_MAX, Questions
+from raftpay.service.requests import check_create_transactions, check_create_transfers
+from raftpay.service.weights import ITEMS_MAX
+from raftpay.service.write_queue import QueuedWrite, WriteQueue
+from raftpay.wire.rpc import encode_request
+from tests.node.cluster import STEADY, run_scenario, until
+from tests.node.test_calls import Collected
+from tests.node.test_sealing import Books
+from tests.node.test_turns import Line
+
+GREEDY, MODEST = known_client("greedy", "payer"), known_client("modest", "payer")
+MOST = {f"{key:x}": "é" * 250 for key in range(16)}
+LEG = Transfer("", "alice", "bob", 1)
+
+
+class Wire(Line):
+    def write(self, data):
+        assert data
+
+    def close(self):
+        self.is_read = False
+
+    abort = close
+
+
+def connect(front, caller):
+    connection, wire = front.connect(), Wire()
+    connection.caller = caller
+    connection.connection_made(wire)
+    return connection
+
+
+def write_of(caller, count=1):
+    return QueuedWrite(RpcCall(Collected(caller), 0), check_create_transfers(encode([LEG] * count)), 1.0, False)
+
+
+def refunds(name, count, flags=0):
+    return [
+        Transfer(f"{name}{n}", "", "", 0, flags=TransferFlag.REVERSAL | flags, target_id="fat") for n in range(count)
+    ]
+
+
+def test_a_full_node_takes_connections_from_the_caller_that_has_most():
+    async def scenario():
+        front = ClientFront(LimitsConfig(connections_max=6), lambda *_: None)
+        for caller in [GREEDY] * 9 + [MODEST] * 9 + [GREEDY]:
+            connect(front, caller)
+
+        assert sorted(one.caller.name for one in front.connections) == ["greedy"] * 3 + ["modest"] * 3
+
+    run_scenario(scenario)
+
+
+def test_slow_requests_on_many_connections_delay_another_caller_by_one():
+    async def scenario():
+        begun = []
+
+        def begin(call, *_):
+            begun.append(call.caller.name)
+            time.sleep(TURN_S)
+
+        front = ClientFront(LimitsConfig(), begin)
+        for caller in [GREEDY] * 5 + [MODEST]:
+            connect(front, caller).data_received(encode_request(1, "status", []))
+
+        await until(lambda: len(begun) == 6)
+        assert begun.index("modest") == 1
+
+    run_scenario(scenario)
+
+
+def test_queries_take_turns_by_caller_and_few_heavy_ones_are_under_way():
+    async def scenario():
+        questions, done, running, most = Questions("n1", lambda _, then: then()), [], set(), 0
+
+        def steps(call):
+            nonlocal most
+            running.add(call)
+            most = max(most, len(running))
+            yield from [None] * 10
+            running.remove(call)
+            done.append(call.caller.name)
+
+        for caller in [GREEDY] * 50 + [MODEST]:
+            questions.add(call := RpcCall(Collected(caller), 0), steps(call), is_heavy=True)
+
+        await until(lambda: len(done) == 51)
+        assert (done[0], most) == ("modest", HEAVY_MAX + 1)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize(("size_bytes_max", "requests_max"), [(MIB, 50), (1500, 1000)])
+def test_a_caller_that_fills_the_write_queue_neither_keeps_another_out_nor_goes_first(size_bytes_max, requests_max):
+    queue = WriteQueue(size_bytes_max=size_bytes_max, small_events_max=10, requests_max=requests_max)
+    while queue.has_room((write := write_of(GREEDY)).call, write.request):
+        queue.add(write)
+
+    write = write_of(MODEST)
+    assert queue.has_room(write.call, write.request)
+    queue.add(write)
+    assert write in queue.take_batch(2, MIB)
+
+
+def test_a_caller_rests_after_a_slow_command_only_if_others_write():
+    now_s, large, small = 100.0, write_of(GREEDY, 20), write_of(GREEDY)
+    pacing = Pacing(Ledger(), lambda: now_s, small_events_max=10)
+    pacing.ended([large], 0.6)
+    assert not pacing.held([large])
+
+    pacing.ended([write_of(MODEST)], 0.001)
+    pacing.ended([large], 0.6)
+    assert pacing.held([large, small, write_of(MODEST, 20)]) == {large}
+    now_s += 0.6
+    assert not pacing.held([large])
+
+
+def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluster, monkeypatch):
+    monkeypatch.setattr("raftpay.service.pacing.UNSEALED_BYTES_MAX", MIB)
+
+    def payroll(id_):
+        return [Transaction(id_, [LEG] * 256, [], MOST)]
+
+    async def scenario():
+        async with run_cluster(STEADY + "[limits]\nrequest_timeout_s = 60\n", start=False) as cluster:
+            await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
+            leader = await cluster.leader()
+            commit, (one, other, small) = leader.service.group_commit, [await cluster.client(leader) for _ in range(3)]
+            await one.create_accounts("alice", "bob")
+            leader.replica.sealing._retry_at_s = float("inf")
+            await one.call("create_transactions", payroll("first"))
+
+            shared, inherited = (
+                one.send("create_transactions", payroll("second")),
+                other.send_transfers(*refunds("r", 200)),
+            )
+            await until(lambda: len(commit._queue.held) == 2)
+            assert (await small.call("create_transfers", [Transfer("fat", "alice", "bob", 1, metadata=MOST)]))[
+                1
+            ] == bytes(1)
+            assert leader.replica.ledger.transfer_count == 257
+
+            leader.replica.sealing._retry_at_s = 0
+            leader.replica.sealing.look()
+            assert ((await one.result(shared))[1], (await other.result(inherited))[1]) == (bytes(1), bytes(200))
+
+            commit.pacing.memory_free_bytes = lambda: 130 * MIB
+            code, message = await one.refusal("create_transactions", payroll("third"))
+            assert (code, "it has 130" in message) == ("overloaded", True)
+
+    run_scenario(scenario)
+
+
+def test_long_chains_are_read_one_at_a_time(monkeypatch):
+    monkeypatch.setattr("raftpay.ledger.changes._LONG_CHAIN_METADATA", 1000)
+    books = Books()
+    books.is_put_off = True
+    books.apply(CreateTransfers([Transfer("fat", "alice", "bob", 1, metadata={"k": "v" * 200})]))
+    changes, at = books.ledger.changes, books.ledger.changes.extent
+    books.apply(CreateTransfers(refunds("r", 600, TransferFlag.LINKED) + refunds("last", 1)))
+    first, second = (changes.page(at, limit=100, lineages=Epoch().lineages(1)) for _ in range(2))
+
+    for page in [first] * 2 + [second] * 100:
+        next(page)
+
+    assert at_once(first) == at_once(second)
+
+
+def test_a_batch_that_would_take_too_long_to_decode_is_refused():
+    pairs = b"\xdf" + (ITEMS_MAX + 1).to_bytes(4) + b"\xa0\xa0" * (ITEMS_MAX + 1)
+    with pytest.raises(TooLargeError, match="pairs of metadata"):
+        check_create_transfers(encode([LEG])[:-1] + pairs)
+    with pytest.raises(TooLargeError, match="and conditions"):
+        check_create_transactions(encode([["t", [LEG], [[""]] * (ITEMS_MAX + 1)]]))
+
+
+def test_an_update_that_is_too_long_is_rejected_and_not_in_doubt(run_cluster):
+    async def scenario():
+        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            for size in (2 * MIB, 9 * MIB):
+                with pytest.raises(Rejected) as caught:
+                    await client.update_account("alice", {"k": "v" * size})
+                assert caught.value.code == "limit"
+
+    run_scenario(scenario)
