@@ -1,6 +1,7 @@
 """Takes a request through the door to its route, and turns every ending into a reply. server.py calls it."""
 
 import logging
+import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,6 +13,7 @@ import msgspec
 from aiohttp import web
 
 from raftpay.client import AsyncClient
+from raftpay.client.live import standing_of
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
 from raftpay.gateway import door, reading
 from raftpay.gateway.api import ROUTES
@@ -21,6 +23,7 @@ from raftpay.gateway.doctors import Doctors
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.foreseen import Foreseen
 from raftpay.gateway.limits import Limits
+from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
 from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem, problem_of
 from raftpay.gateway.replies import reply_with
 from raftpay.gateway.routes import HEADERS, LINEAGE, Call, Route
@@ -28,6 +31,8 @@ from raftpay.gateway.site import Site
 
 _log: Final = logging.getLogger("raftpay.gateway")
 _encode: Final = msgspec.json.Encoder().encode
+# Well within the 10 s for which Prometheus waits.
+_SCRAPE_S_MAX: Final = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +51,10 @@ class Options:
 class Gateway:
     """One worker's handler of requests. more_routes: besides the API's; `raftpay up` adds those for testers."""
 
-    def __init__(self, options: Options, more_routes: Sequence[Route] = ()) -> None:
+    def __init__(
+        self, options: Options, more_routes: Sequence[Route] = (), counts: RequestCounts | None = None
+    ) -> None:
+        self._counts = counts or RequestCounts()
         self.options: Final = options
         self._clients = Clients(options.addresses, options.nodes_ca, options.limits)
         self._feeds, self._doctors, self._foreseen = Feeds(), Doctors(), Foreseen()
@@ -58,13 +66,18 @@ class Gateway:
         self._admission = Admission(options.lineage)
 
     async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
+        began_s, code = time.monotonic(), "ok"
         try:
             return await self._answer(request)
         except ProblemError as error:
+            code = error.problem.code
             return _reply_of(error)
         except Exception:  # noqa: BLE001 - the end of this request's task
             _log.exception("%s %s failed", request.method, request.raw_path[:200])
-            return _reply_of(problem("internal", "a fault of the gateway, which its log describes"))
+            code = "internal"
+            return _reply_of(problem(code, "a fault of the gateway, which its log describes"))
+        finally:
+            self._counts.add(request.method, request.raw_path, code, time.monotonic() - began_s)
 
     def end_streams(self) -> None:
         self._feeds.end()
@@ -79,6 +92,8 @@ class Gateway:
             door.check_local(request)
         path, _, query = request.raw_path.partition("?")
         if not path.startswith("/v1/"):
+            if path == "/metrics" and request.method == "GET":
+                return await self._metrics(request, door.token_of(request) if has_tokens else "")
             return self._site.reply(request.method, path)
         route, id_ = self._find(request.method, path)
         token = door.token_of(request) if has_tokens else ""
@@ -103,6 +118,22 @@ class Gateway:
         if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
             return reply
         return reply_with(request, _encode(reply), call.status, {"Content-Type": route.gives, **call.headers})
+
+    async def _metrics(self, request: web.BaseRequest, token: str) -> web.Response:
+        """This port may be public, so the counts take a token like /v1/activity."""
+        try:
+            client = await self._clients.reader(token, source=request.remote or "")
+            self._clients.hold(client)
+            try:
+                is_live = standing_of(await client.status(deadline_s=_SCRAPE_S_MAX)) == "live"
+            except NotCommitted:
+                is_live = False
+            finally:
+                self._clients.release(client)
+        except ClientError as error:
+            raise self._problem_of(error, token, None) from error
+        text = "".join(self._counts.lines(reaches_ledger=is_live))
+        return web.Response(body=text.encode(), headers={"Content-Type": CONTENT_TYPE, **HEADERS})
 
     async def _write(self, call: Call, handle: Callable[[], Awaitable[object]], token: str, lineage: int) -> object:
         """A write that names no lineage is repeated, under the same ids, for one that has been admitted since."""

@@ -12,6 +12,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Callable
 from multiprocessing.connection import wait
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Final
 
@@ -20,6 +21,7 @@ from aiohttp import web
 from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
 from raftpay.gateway.gateway import Gateway, Options
+from raftpay.gateway.metrics import RequestCounts
 from raftpay.log import BackgroundHandler, log_through
 from raftpay.wire.file_limit import allow_files
 from raftpay.wire.loops import new_loop
@@ -119,17 +121,19 @@ async def serving(
 
 def serve(options: Options, listener: socket.socket, tls: ssl.SSLContext | None, *, workers: int) -> None:
     """Serves until SIGINT or SIGTERM. A worker that dies is replaced; none outlives this process."""
+    counts = RequestCounts(workers)
     if workers == 1:
-        _work(options, listener, tls, None)
+        _work(options, listener, tls, None, counts)
         return
     # Workers stop when it is closed, which also happens if this process is killed.
     lifeline, held = os.pipe()
 
-    def work() -> None:
+    def work(number: int) -> None:
         os.close(held)
-        _work(options, listener, tls, lifeline)
+        counts.worker = number
+        _work(options, listener, tls, lifeline, counts)
 
-    running: list[multiprocessing.process.BaseProcess] = []
+    running: dict[BaseProcess, int] = {}
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         _keep_running(running, work, workers)
@@ -141,27 +145,29 @@ def serve(options: Options, listener: socket.socket, tls: ssl.SSLContext | None,
             worker.join()
 
 
-def _keep_running(running: list[multiprocessing.process.BaseProcess], work: Callable[[], None], count: int) -> None:
+def _keep_running(running: dict[BaseProcess, int], work: Callable[[int], None], count: int) -> None:
     while True:
-        while len(running) < count:
-            worker = multiprocessing.get_context("fork").Process(target=work)
+        for number in set(range(count)) - set(running.values()):
+            worker = multiprocessing.get_context("fork").Process(target=work, args=(number,))
             worker.start()
-            running.append(worker)
+            running[worker] = number
         wait([worker.sentinel for worker in running])
         time.sleep(_RESTART_PAUSE_S)
         for dead in [worker for worker in running if not worker.is_alive()]:
             _log.warning("worker %s ended with %s, and is replaced", dead.pid, dead.exitcode)
-            running.remove(dead)
+            del running[dead]
 
 
-def _work(options: Options, listener: socket.socket, tls: ssl.SSLContext | None, lifeline: int | None) -> None:
+def _work(
+    options: Options, listener: socket.socket, tls: ssl.SSLContext | None, lifeline: int | None, counts: RequestCounts
+) -> None:
     async def work() -> None:
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
         for number in _STOPS:
             loop.add_signal_handler(number, stop.set)
         if lifeline is not None:
             loop.add_reader(lifeline, stop.set)
-        async with serving(Gateway(options), listener, tls, grace_s=options.limits.deadline_s + 1):
+        async with serving(Gateway(options, counts=counts), listener, tls, grace_s=options.limits.deadline_s + 1):
             await stop.wait()
             if lifeline is not None:
                 loop.remove_reader(lifeline)

@@ -1,0 +1,58 @@
+"""A gateway's /metrics, in the text format of Prometheus. No label names an account, an id or a caller.
+
+Any worker may get the scrape, so the counts are in shared memory. Each worker writes only its own part, and needs no
+lock; one that replaces it goes on from there.
+"""
+
+import mmap
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import accumulate, product
+from typing import Final
+
+from raftpay.gateway.problems import KINDS
+
+CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
+_REQUESTS: Final = "raftpay_gateway_requests_total"
+_DURATION: Final = "raftpay_gateway_request_duration_seconds"
+_REACHES: Final = "raftpay_gateway_reaches_ledger"
+# Requests for changes wait on purpose, so their times are kept apart.
+_GROUPS: Final = ("read", "write", "changes")
+# "declined" stands for every result of the ledger; the nodes count those one by one.
+_CODES: Final = ("ok", "declined", *KINDS)
+_EDGES_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+_BUCKETS: Final = (*map(str, _EDGES_S), "+Inf")
+_CELLS: Final = {key: at for at, key in enumerate(product(_GROUPS, (*_CODES, *_BUCKETS, "sum")))}
+
+
+class RequestCounts:
+    """Create it before the workers are forked. worker: the number of this process, from 0."""
+
+    def __init__(self, workers: int = 1) -> None:
+        self._cells = memoryview(mmap.mmap(-1, 8 * len(_CELLS) * workers)).cast("d")
+        self.worker = 0
+
+    def add(self, method: str, path: str, code: str, seconds: float) -> None:
+        """A request has been answered. code: of its problem, or "ok"."""
+        if not path.startswith("/v1/"):
+            return
+        group = "write" if method not in ("GET", "HEAD") else "changes" if path.startswith("/v1/changes") else "read"
+        cells, own = self._cells, self.worker * len(_CELLS)
+        cells[own + _CELLS[group, code if code in _CODES else "declined"]] += 1
+        cells[own + _CELLS[group, _BUCKETS[bisect_left(_EDGES_S, seconds)]]] += 1
+        cells[own + _CELLS[group, "sum"]] += seconds
+
+    def lines(self, *, reaches_ledger: bool) -> Iterator[str]:
+        total = {key: sum(self._cells[at :: len(_CELLS)]) for key, at in _CELLS.items()}
+        yield f"# HELP {_REACHES} Whether a node of the live ledger has just answered\n# TYPE {_REACHES} gauge\n"
+        yield f"{_REACHES} {reaches_ledger:d}\n"
+        yield f"# HELP {_REQUESTS} Requests to the API, by how they ended\n# TYPE {_REQUESTS} counter\n"
+        for group, code in product(_GROUPS, _CODES):
+            yield f'{_REQUESTS}{{kind="{group}",code="{code}"}} {total[group, code]:.0f}\n'
+        yield f"# HELP {_DURATION} From a request's headers to its reply\n# TYPE {_DURATION} histogram\n"
+        for group in _GROUPS:
+            counts = list(accumulate(total[group, bucket] for bucket in _BUCKETS))
+            for bucket, count in zip(_BUCKETS, counts, strict=True):
+                yield f'{_DURATION}_bucket{{kind="{group}",le="{bucket}"}} {count:.0f}\n'
+            yield f'{_DURATION}_count{{kind="{group}"}} {counts[-1]:.0f}\n'
+            yield f'{_DURATION}_sum{{kind="{group}"}} {total[group, "sum"]}\n'
