@@ -26,7 +26,7 @@ BULK_TURN_S: Final = 1.5
 BESIDE_TURN_S: Final = 3.0
 # Uses only what bench/ has had since ca7468e. A turn ends when the nodes have done what it left, such as sealing.
 _SIDE: Final = """
-import contextlib, gc, io, json, pathlib, random, subprocess, sys, time
+import contextlib, gc, io, json, os, pathlib, random, subprocess, sys, time
 from bench.__main__ import BESIDE, WORKS, Schedule, loaded_cluster, measure_work
 from raftpay import Account, Client, native
 
@@ -44,11 +44,13 @@ def pay(count=100_000):
     with Client(cluster.addresses) as client:
         client.create_accounts([Account(f"a{n}", "EUR") for n in range(1001)])
     path = pathlib.Path(sys.argv[1], f"{time.time_ns()}.csv")
-    lines = (f"a1000,a{n % 1000},{random.uniform(1, 999):.2f},EUR,Invoice {n}\\n" for n in range(count))
+    lines = (f"a1000,a{n % 1000},{random.uniform(1, 999):.2f},EUR,{path.stem[-9:]} {n}\\n" for n in range(count))
     path.write_text("debit_account,credit_account,amount,currency,reference\\n" + "".join(lines))
     words, began_s = ["-m", "raftpay_cli", "--config", cluster.config_path, "pay", path], time.monotonic()
+    before_s = sum(os.times()[2:4])
     subprocess.run([sys.executable, *words], check=True, stdout=subprocess.DEVNULL)
-    return {"csv": {"transfers_per_s": count / (time.monotonic() - began_s)}}
+    took = {"csv": time.monotonic() - began_s, "csv, by the CPU time of pay": sum(os.times()[2:4]) - before_s}
+    return {row: {"transfers_per_s": count / seconds} for row, seconds in took.items()}
 
 with loaded_cluster(pathlib.Path(sys.argv[1], "cluster")) as cluster:
     print(json.dumps([native.IS_COMPILED, [*WORKS, *BESIDE, "csv"]]), flush=True)
@@ -116,7 +118,7 @@ def print_row(row: str, rounds: list[tuple[float, float]]) -> bool:
     """Returns whether it is fast enough."""
     new, old = map(statistics.mean, zip(*rounds, strict=True))
     error = statistics.stdev(one - other * new / old for one, other in rounds) / len(rounds) ** 0.5 / old
-    verdict = "" if new >= (CSV_RATIO_MIN if row == "csv" else RATIO_MIN) * old else "  short"
+    verdict = "" if new >= (CSV_RATIO_MIN if row.startswith("csv") else RATIO_MIN) * old else "  short"
     print(f"{row:<32}{new:>12,.0f}{old:>12,.0f}{new / old:>8.2f}{error:>16.2f}{verdict}")
     return not verdict
 

@@ -7,7 +7,9 @@ The name is that of --run, or else of the file without its folder. adopting.py l
 """
 
 from array import array
+from collections.abc import Iterable
 from hashlib import blake2b
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -21,22 +23,18 @@ _PERSON: Final = b"raftpay pay id 1"
 _VARIANT: Final = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 
 _encode: Final = msgspec.msgpack.Encoder().encode
+_content: Final = attrgetter(
+    "debit_account", "credit_account", "amount", "currency", "code", "flags", "reference", "timeout_s"
+)
 
 
 def content_of(payment: Transfer | TransferRecord) -> bytes:
     """Everything in a line except its id and its metadata."""
-    return _encode(
-        (
-            payment.debit_account,
-            payment.credit_account,
-            payment.amount,
-            payment.currency,
-            payment.code,
-            payment.flags,
-            payment.reference,
-            payment.timeout_s,
-        )
-    )
+    return _encode(_content(payment))
+
+
+def contents_of(payments: Iterable[Transfer]) -> list[bytes]:
+    return list(map(_encode, map(_content, payments)))
 
 
 class DerivedIds:
@@ -54,7 +52,7 @@ class DerivedIds:
     def id_of(self, payment: Transfer) -> str:
         """The id of the next line that has none."""
         of_line = self._of_name.copy()
-        of_line.update(content_of(payment))
+        of_line.update(_encode(_content(payment)))
         digits = of_line.hexdigest()
         if not self._is_new(key := int(digits[:16], 16) or 1):
             self._again[key] = repetition = self._again.get(key, 0) + 1

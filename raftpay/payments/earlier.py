@@ -7,8 +7,7 @@ a person knows.
 """
 
 import sqlite3
-from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from operator import eq
@@ -68,18 +67,16 @@ class Marks:
         self._smallest: list[bytes] = []
         self._empty = blake2b(digest_size=_MARK_BYTES)
 
-    def see(self, content: bytes) -> None:
-        """content: of a payment, see `content_of`."""
-        hasher = self._empty.copy()
-        hasher.update(content)
-        mark = hasher.digest()
-        smallest = self._smallest
-        if len(smallest) == MARKS_MAX and mark >= smallest[-1]:
-            return
-        place = bisect_left(smallest, mark)
-        if smallest[place : place + 1] != [mark]:
-            smallest.insert(place, mark)
-            del smallest[MARKS_MAX:]
+    def see(self, contents: Iterable[bytes]) -> None:
+        """contents: of payments, see `content_of`."""
+        marks, new_hasher = self._smallest, self._empty.copy
+        limit = marks[-1] if len(marks) == MARKS_MAX else b"\xff" * _MARK_BYTES
+        for content in contents:
+            hasher = new_hasher()
+            hasher.update(content)
+            if (mark := hasher.digest()) < limit:
+                marks.append(mark)
+        self._smallest = sorted(set(marks))[:MARKS_MAX]
 
     def __iter__(self) -> Iterator[str]:
         return (mark.hex() for mark in self._smallest)

@@ -32,8 +32,6 @@ from raftpay.ledger import (
 from raftpay.ledger.metadata import is_metadata
 from raftpay.payments.teller import Strange
 
-# Given a line and its transfer: the id with which it is already paid, if it is.
-PaidId = Callable[[int, Transfer], str | None]
 # Given the transfer of a line without an id: its id.
 MakeId = Callable[[Transfer], str]
 
@@ -162,14 +160,12 @@ class PaymentForm:
     """A line is a transfer. Without an id column, its id is `run` plus its line number.
 
     own_currencies: units unknown to ISO 4217 that are not typos; None if none is. exponents: as in PayOptions.
-    paid_id: finds the id of a line that an earlier version of the file has paid.
     make_id: gives ids instead of `run`, also to lines whose id is empty. made_ids: lines so far that gave no id.
     number: turns the number of a line into that in its id. Called once per line, in order.
     """
 
     run: str
     own_currencies: Collection[str] | None = ()
-    paid_id: PaidId | None = None
     exponents: Mapping[str, int] = field(default_factory=dict)
     make_id: MakeId | None = None
     number: Callable[[int], int] = int
@@ -220,8 +216,7 @@ class PaymentForm:
             self.made_ids += 1
             if self.make_id:
                 payment = replace(payment, id=self.make_id(payment))
-        paid_id = self.paid_id(line, payment) if self.paid_id else None
-        return replace(payment, id=paid_id) if paid_id else payment
+        return payment
 
     def why(self, number: int) -> "Why":
         if number in _WHY:

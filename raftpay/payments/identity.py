@@ -5,7 +5,7 @@ digest of bytes, and for each payment the number of the line that it had there. 
 """
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Final
@@ -25,13 +25,14 @@ class Fingerprint:
         self._next = _FIRST
         self.count = 0
 
-    def see(self, line: int, content: bytes) -> None:
-        """content: self-delimiting, as msgpack is."""
-        self._hash.update(content)
-        if line != self._next:
-            self._jumps.extend((self.count, line))
-        self._next = line + 1
-        self.count += 1
+    def see(self, lines: Iterable[int], contents: Sequence[bytes]) -> None:
+        """contents: self-delimiting, as msgpack is."""
+        self._hash.update(b"".join(contents))
+        for before, line in enumerate(lines, self.count):
+            if line != self._next:
+                self._jumps.extend((before, line))
+            self._next = line + 1
+        self.count += len(contents)
 
     @property
     def digest(self) -> str:

@@ -10,12 +10,13 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
+from typing import cast
 
 from raftpay.client import AsyncClient
 from raftpay.ledger import Transfer
 from raftpay.payments.adopting import Adoption, Read, Trace
 from raftpay.payments.choice import Choice
-from raftpay.payments.derived import DerivedIds, content_of
+from raftpay.payments.derived import DerivedIds, content_of, contents_of
 from raftpay.payments.earlier import Difference, Marks
 from raftpay.payments.formats.source import Source
 from raftpay.payments.forms import Form, MakeId, PaymentForm
@@ -97,9 +98,7 @@ class OlderReleases:
         """Those that they would have recorded, if they are others than today's."""
         marks = Marks()
         for batch in self._read_leniently() if self._given.is_read_differently else ():
-            for payment in batch.events:
-                assert isinstance(payment, Transfer)
-                marks.see(content_of(payment))
+            marks.see(contents_of(cast("list[Transfer]", batch.events)))
         return marks
 
     def make_id(self, run: Run) -> MakeId | None:

@@ -16,10 +16,10 @@ from raftpay.errors import ConfigError, OutcomeUnknown
 from raftpay.ledger import Transfer
 from raftpay.payments.asking import check_answer
 from raftpay.payments.choice import Choice, Version, choose
-from raftpay.payments.derived import DerivedIds, content_of
+from raftpay.payments.derived import DerivedIds, contents_of
 from raftpay.payments.earlier import Difference, Earlier, Marks
 from raftpay.payments.formats.source import Source
-from raftpay.payments.forms import AccountForm, Form, MakeId, PaidId, PaymentForm
+from raftpay.payments.forms import AccountForm, Form, MakeId, PaymentForm
 from raftpay.payments.identity import Fingerprint, Original
 from raftpay.payments.ids import SeenIds
 from raftpay.payments.iso20022.source import MessageSource
@@ -59,7 +59,6 @@ class Opened:
 def form_of(
     options: PayOptions,
     run: str = "",
-    paid_id: PaidId | None = None,
     make_id: MakeId | None = None,
     number: Callable[[int], int] = int,
 ) -> Form:
@@ -69,7 +68,7 @@ def form_of(
     if options.is_lenient and not run:
         # The file is only checked, and its ids may be empty.
         make_id = DerivedIds("").id_of
-    return PaymentForm(run, own_currencies, paid_id, options.exponents, make_id, number)
+    return PaymentForm(run, own_currencies, options.exponents, make_id, number)
 
 
 def copy_of(options: PayOptions) -> Copy:
@@ -100,15 +99,19 @@ async def _open_message(source: MessageSource, client: AsyncClient) -> Opened:
     return Opened(checked, source.copy.size, is_resumed=not source.record.is_new)
 
 
-async def _check(source: Source, form: Form) -> Checked:
-    """The lines as events. Raises ConfigError if some are malformed, unless they are to be skipped."""
+async def _check(source: Source, form: Form, see: Callable[[Batch], None] | None = None) -> Checked:
+    """The lines as events. Raises ConfigError if some are malformed, unless they are to be skipped.
+
+    see: is given each batch of a table of payments, and may change its ids.
+    """
     options = source.options
     checked, malformed, seen = Checked(options.noun, options.report_path.parent), Summary(), SeenIds()
     try:
         for batch in source.batches(form):
-            checked.add(batch)
-            if options.noun is Noun.PAYMENTS and not source.is_message:
+            if see is not None:
+                see(batch)
                 checked.sketch.add(cast("list[Transfer]", batch.events))
+            checked.add(batch)
             if source.has_ids and options.noun is Noun.PAYMENTS:
                 seen.add(event.id for event in batch.events)
             malformed.count_rejections(batch.rejections)
@@ -389,20 +392,27 @@ class _Payments:
         self._fingerprint, shift = Fingerprint(), self._source.shift
         numbers = self._original.numbers() if self._original else None
         number = (lambda _: next(numbers)) if numbers else shift.__add__
-        checked = await _check(self._source, form_of(self._options, run.prefix, self._paid_id, make_id, number))
+        checked = await _check(self._source, form_of(self._options, run.prefix, make_id, number), self._see)
         self._checked.append(checked)
         return checked
 
-    def _paid_id(self, line: int, payment: Transfer) -> str | None:
-        content = content_of(payment)
+    def _see(self, batch: Batch) -> None:
+        payments, encode = cast("list[Transfer]", batch.events), msgspec.msgpack.encode
+        contents = contents_of(payments)
         if self._version.has_ids:
-            content += msgspec.msgpack.encode(payment.id)
+            contents = [content + encode(each.id) for content, each in zip(contents, payments, strict=True)]
         else:
-            self._marks.see(content)
-        if payment.metadata:
-            content += msgspec.msgpack.encode(payment.metadata, order="sorted")
-        self._fingerprint.see(line + self._source.shift, content)
-        paid_id = self._paid.get(payment.id) if self._paid else None
+            self._marks.see(contents)
+        for place, payment in enumerate(payments):
+            if payment.metadata:
+                contents[place] += encode(payment.metadata, order="sorted")
+        self._fingerprint.see(map(self._source.shift.__add__, batch.lines), contents)
+        for place, payment in enumerate(payments if self._earlier or self._paid else ()):
+            if paid_id := self._paid_id(batch.lines[place], payment):
+                payments[place] = msgspec.structs.replace(payment, id=paid_id)
+
+    def _paid_id(self, line: int, payment: Transfer) -> str | None:
+        paid_id = self._paid.get(payment.id)
         if self._earlier is None or (paid_id and not self._version.has_ids):
             return paid_id
         return self._earlier.take(line, msgspec.structs.replace(payment, id=paid_id) if paid_id else payment) or paid_id

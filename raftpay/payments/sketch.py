@@ -49,7 +49,8 @@ class Sketch:
     def count(self, keys: set[int]) -> tuple[Counter[int], Counter[tuple[int, int]]]:
         """How many payments have each of these keys, and each of them with each tag."""
         chosen = bytes(map(keys.__contains__, self.keys))
-        return Counter(compress(self.keys, chosen)), Counter(compress(zip(self.keys, self.tags, strict=True), chosen))
+        own = list(compress(self.keys, chosen))
+        return Counter(own), Counter(zip(own, compress(self.tags, chosen), strict=True))
 
     def encode(self) -> str:
         return base64.b64encode(_swapped(self.keys).tobytes() + _swapped(self.tags).tobytes()).decode()

@@ -17,8 +17,8 @@ from raftpay.ledger import CreateTransferResult, Transfer, TransferFlag, Transfe
 from raftpay.payments.ids import next_id
 from raftpay.payments.register import FILES, RUNS
 
-# Between a worker and its parent: a batch of 8190 events with the longest fields has 5 MB.
-LINK_BYTES_MAX: Final = 32 * 1024 * 1024
+# Between a worker and its parent: a batch of 8190 events with the longest fields and metadata has 75 MB.
+LINK_BYTES_MAX: Final = 96 * 1024 * 1024
 # Payments of an ISO 20022 message, which have no next ids.
 MESSAGE: Final = "message"
 

@@ -11,7 +11,8 @@ from raftpay.ledger import Transfer
 from raftpay.payments.lines import Batch
 from raftpay.payments.register import before_payments, moment
 
-# So many lines are tried, from all parts of the file, each with every width up to this.
+# So many lines are tried, from all parts of the file, and as many from its start, where trial lines come from;
+# each with every width up to this.
 _LINES_MAX: Final = 100
 _WIDTH_MAX: Final = 24
 
@@ -19,17 +20,20 @@ _WIDTH_MAX: Final = 24
 async def check_zeros(batches: Iterable[Batch], client: AsyncClient, name: str) -> None:
     """Raises ConfigError if a line was paid under an id that differs from its own only in such zeros."""
     sample, step, count = list[tuple[int, Transfer]](), 1, 0
+    first = list[tuple[int, Transfer]]()
     for batch in batches:
         for line, payment in zip(batch.lines, batch.events, strict=True):
             if payment.id.removesuffix(".0").isdigit() and isinstance(payment, Transfer):
-                if count % step == 0:
+                if count < _LINES_MAX:
+                    first.append((line, payment))
+                elif count % step == 0:
                     sample.append((line, payment))
                 if len(sample) > _LINES_MAX:
                     sample, step = sample[::2], 2 * step
                 count += 1
     others = [
         (line, payment, other)
-        for line, payment in sample
+        for line, payment in first + sample
         for number in [str(int(payment.id.removesuffix(".0")))]
         for width in range(len(number), _WIDTH_MAX + 1)
         if (other := number.zfill(width)) != payment.id

@@ -195,3 +195,10 @@ def test_a_sketch_keeps_its_recorded_form():
     sketch = Sketch().add([Transfer("", "firm", "ann", 100, reference="004711")])
 
     assert (sketch.encode(), Sketch.decode(sketch.encode())) == ("qzD8dHdE", sketch)
+
+
+def test_a_trial_line_whose_id_has_lost_its_zeros_is_found_in_a_long_file(office):
+    office.pay(HEADER[:-1] + ",id\n" + bills(2, 3, ",00{}"))
+    office.path = office.path.with_name("whole.csv")
+
+    assert office.pay(HEADER[:-1] + ",id\n" + bills(1, 500, ",{}")) == 2
