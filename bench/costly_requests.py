@@ -178,7 +178,7 @@ def costly_cluster(folder: Path, settings: str = "") -> Iterator[tuple[LocalClus
 @contextmanager
 def sender(address: str, certificate: Path, token: str) -> Iterator[Callable[[str, Sequence[object]], RpcResponse]]:
     """A connection that neither splits nor repeats a request, and does not decode the reply."""
-    call, decoder = call_any_node(certificate, token), RpcDecoder(64 << 20)
+    call, decoder = call_any_node(certificate, token), RpcDecoder(128 << 20)
     with call.context.wrap_socket(
         socket.create_connection(split_address(address), 120), server_hostname=call.name
     ) as line:

@@ -55,7 +55,7 @@ Read = Literal["linearizable", "local"] | Annotated[float, Meta(ge=0)]
 # What one event came to: a number of its result enum.
 ResultNumber = Annotated[int, Meta(ge=0, le=255)]
 # Of a write that is no batch: its time and its result.
-Outcome = tuple[int, ResultNumber]
+Outcome: Final[type[tuple[int, int]]] = tuple[int, ResultNumber]
 
 
 class Role(Enum):
