@@ -51,6 +51,16 @@ def test_payers_go_on_at_the_standby_under_all_faults(ending: Ending) -> None:
     assert max(answered) > standby.epoch.time
 
 
+@pytest.mark.parametrize("ending", [Ending.PROMOTION, Ending.RESTORE])
+def test_a_reader_rewinds_by_just_what_was_lost(ending: Ending, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftpay.sim.applications.SHARE", 1.0)
+    simulation = Simulation(Plan(2, requests=80, kinds=(), story=Story(ending=ending, lease_s=LEASE_S)))
+
+    run(simulation)
+
+    assert simulation.workload.reader._undone
+
+
 def test_a_standby_that_finds_a_gap_once_it_is_the_successor_is_replaced_as_its_error_advises() -> None:
     simulation = Simulation(Plan(73, requests=30, kinds=(), story=Story(ending=Ending.PROMOTION, is_stopped=True)))
     objects, vault = simulation.vault.objects, simulation.vault

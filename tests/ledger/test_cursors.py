@@ -1,0 +1,109 @@
+"""Events keep their cursors through losses, and a reader beyond one is told where to rewind to."""
+
+import pickle
+from contextlib import nullcontext
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from raftpay import CursorLost, NotCommitted, Transfer
+from raftpay.config import parse, render_local
+from raftpay.ledger import Command, CreateTransfers, Ledger
+from raftpay.ledger.cursors import Position
+from raftpay.ledger.slices import at_once
+from raftpay.local.ports import free_pairs
+from raftpay.operations import ChangesAfter
+from raftpay.recovery.restoring import begin_with
+from raftpay.recovery.survivors import survey, surviving_books
+from raftpay.replica.epochs import Epoch, Turn, advance, encode_turn
+from raftpay.service.tails import changes_after
+from tests.export.ledgers import CLUSTER, LAST, SIZES, ledger_after, node
+from tests.ledger.test_changes import ACCOUNTS
+
+
+class Site:
+    """Three accounts, then a payment for each letter."""
+
+    def __init__(self, paid, epoch=None, founding=1):
+        self.paid, self.epoch, self.founding, self.ledger = paid, epoch or Epoch(), founding, Ledger()
+        self.ledger.apply(Command(1, [ACCOUNTS, CreateTransfers([Transfer(id_, "a", "b", 1) for id_ in paid])]))
+
+    def restored(self, kept, later, **options):
+        options = {"lineage": self.founding + 1, "fork": Position(kept, 3)} | options
+        epoch = self.epoch.restored(self.founding, index=9, time=9, **options)
+        return Site(self.paid[:kept] + later, replace(epoch, is_open=True), self.founding + 1)
+
+    def page(self, after):
+        return at_once(changes_after(self.ledger, ChangesAfter(after), self.epoch, self.founding))
+
+    def read(self, after="start"):
+        page = self.page(after)
+        return page.items + ([] if page.is_end else self.read(page.cursor))
+
+    def lost(self, after):
+        with pytest.raises(CursorLost) as caught:
+            self.page(after)
+        error = pickle.loads(pickle.dumps(caught.value))
+        return error.rewind_to, error.sequence
+
+
+@pytest.mark.parametrize("kept", [2, 3, 5])
+def test_a_reader_anywhere_ends_with_the_same_events_after_two_losses_and_a_switch(kept):
+    first = Site("abcd")
+    second = first.restored(2, "efg")
+    last = second.restored(5, "", lineage=2).restored(kept, "hijk")
+    now = last.read()
+
+    for seen in (site.read()[:count] for site in (first, second) for count in range(1, 9)):
+        after, sequence = seen[-1].cursor, len(seen)
+        if seen[-1].transfer and seen[-1].transfer.id not in last.paid:
+            assert after not in [change.cursor for change in now]
+            after, sequence = last.lost(after)
+            assert (after, seen[sequence].transfer.id in last.paid) == (seen[sequence - 1].cursor, False)
+        assert seen[:sequence] + last.read(after) == now
+    assert [loss.sequence for loss in last.page("end").losses] == [5, 3 + kept]
+
+
+@pytest.mark.parametrize("how", [{"is_copy": True}, {"fork": None}])
+def test_a_copy_and_the_restore_of_an_older_release_share_no_cursor_with_their_origin(how):
+    first = Site("ab")
+    other = first.restored(2, "c", **how)
+
+    assert other.lost(first.read()[0].cursor) == first.lost(other.read()[0].cursor) == ("", 0)
+    assert other.restored(3, "d").page("end").is_copy == ("is_copy" in how)
+
+
+def test_nobody_rewinds_for_a_restore_that_is_not_open():
+    first = Site("ab")
+    second = first.restored(1, "")
+    second.epoch = replace(second.epoch, is_open=False)
+
+    with pytest.raises(NotCommitted, match="nobody has opened"):
+        second.page(first.page("end").cursor)
+    assert second.page("end").losses == []
+
+
+def test_a_reader_that_waits_for_a_time_still_does_after_a_rewind():
+    first = Site("ab")
+
+    assert first.restored(1, "c").lost(first.page("@999").cursor) == ("1-1-3@999", 4)
+
+
+def test_a_turn_has_the_same_effect_whether_or_not_a_release_has_kept_the_fork():
+    epoch = Site("a").restored(1, "").epoch
+    dropped = msgspec.convert(msgspec.to_builtins(epoch)[:9], Epoch)
+
+    for own, leaders in ((epoch, dropped), (dropped, epoch)):
+        assert advance(own, encode_turn(Turn(leaders, replace(leaders, heir=7), b"x")))[0].heir == 7
+
+
+def test_entries_in_doubt_after_a_lost_quorum_get_new_cursors(tmp_path):
+    """The lost majority may have had other events at their places."""
+    found = survey([node(tmp_path / "n1", committed=LAST - 3)])
+    config = parse(render_local(cluster_id=CLUSTER, ports=free_pairs(3)), tmp_path / "new" / "cluster.toml")
+
+    with surviving_books(found, SIZES) as books:
+        begin_with(CLUSTER, nullcontext(books), config, 0)
+
+        assert books.replica.machine.epoch.fork == ledger_after(LAST - 3).changes.end < books.replica.ledger.changes.end
