@@ -10,13 +10,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.ledger.books import Books
+from raftpay.ledger.internal import NO_CURRENCY
 from raftpay.ledger.operate import operate
 from raftpay.ledger.results import AccessResult, OperatorResult, Result, SettingResult
 from raftpay.ledger.types import ACTS, Access, Account, AccountFlag, Act, Operate, SetSetting, Transfer
 
 _OTHER_SIDE: Final = "raftpay people"
-# ISO 4217 for "no currency".
-_CURRENCY: Final = "XXX"
 
 
 def carry_out(books: Books, act: Act, time: int) -> Result:
@@ -66,7 +65,7 @@ def _record(books: Books, act: Act, time: int) -> None:
     opened_at = accounts.created_at[-1] if accounts else 0
     for account_id in (ACTS, _OTHER_SIDE):
         if account_id not in accounts.rows:
-            books.open_account(Account(account_id, _CURRENCY, flags=AccountFlag.CLOSED), opened_at)
+            books.open_account(Account(account_id, NO_CURRENCY, flags=AccountFlag.CLOSED), opened_at)
     entry = Transfer(f"act {time}", ACTS, _OTHER_SIDE, 0, reference=f"{act.by} {act.what}")
     books.enter(
         entry,

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from raftpay.ledger.books import CLOSING, Books
+from raftpay.ledger.internal import OWN
 from raftpay.ledger.records import TransferRecord
 from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.row import Movement
@@ -47,7 +48,7 @@ class Target(NamedTuple):
 
 def is_theirs(account_id: str, prefix: str) -> bool:
     """The accounts that record admin actions have a space in their ids, and are nobody's."""
-    return account_id.startswith(prefix) and not account_id.startswith("raftpay ")
+    return account_id.startswith(prefix) and not account_id.startswith(OWN)
 
 
 def prefix_of(caller: str, access: Mapping[str, Access]) -> str:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from raftpay.ledger.account_index import AccountIndex
 from raftpay.ledger.books import Books
 from raftpay.ledger.history import ROWS_PER_SLICE, History
+from raftpay.ledger.internal import OWN
 from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.notes import details
 from raftpay.ledger.pendings import STATUS_NAMES
@@ -53,8 +54,6 @@ ACCOUNT_ITEMS_PER_PAGE_MAX: Final = 256
 SPAN_PER_PAGE_MAX: Final = 64 * 131_072
 # A page ends once it has so many characters of metadata.
 METADATA_PER_PAGE_MAX: Final = 512 * 1024
-# The ledger's own accounts begin like this, and belong to no token.
-OWN: Final = "raftpay "
 
 _CURSOR: Final = re.compile(r"([ath])([on])([0-9]{1,19})")
 _ACCOUNTS, _TRANSFERS, _HISTORY = "a", "t", "h"

@@ -37,16 +37,15 @@ from typing import Final
 
 from raftpay.client import AsyncClient
 from raftpay.errors import BooksRestored, ClientError, ConfigError, OutcomeUnknown, Rejected
-from raftpay.ledger import REFERENCE_LENGTH_MAX, Account, Transfer, TransferFlag, TransferRecord
+from raftpay.ledger import REFERENCE_LENGTH_MAX, Account, Transfer, TransferFlag, TransferRecord, internal
 from raftpay.payments.identity import Fingerprint, Original
 from raftpay.payments.ids import digest
 from raftpay.payments.sketch import Sketch
 from raftpay.times import utc_text
 
-FILES: Final = "raftpay:files"
-RUNS: Final = "raftpay:runs"
-# ISO 4217 for "no currency".
-CURRENCY: Final = "XXX"
+FILES: Final = internal.FILES
+RUNS: Final = internal.RUNS
+CURRENCY: Final = internal.NO_CURRENCY
 # Both must fit into a reference, together with the rest.
 RUN_NAME_MAX: Final = 30
 _FILE_NAME_MAX: Final = 40

@@ -21,18 +21,18 @@ from typing import Final
 import msgspec
 
 from raftpay.ledger import Ledger, Transfer, TransferFlag, TransferRecord
+from raftpay.ledger.internal import MARK
 from raftpay.ledger.logged import encode_events
 from raftpay.ledger.slices import Slices
 from raftpay.service.requests import CheckedRequest
 
-MARK_PREFIX: Final = "raftpay:mark:"
 _CLOSING: Final = TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def _mark_id(*about: str | int | bytes) -> str:
     """Stored ledgers have these ids: the way in which they are made must never change."""
-    return MARK_PREFIX + hashlib.sha256(_encode(about)).hexdigest()[:32]
+    return MARK + hashlib.sha256(_encode(about)).hexdigest()[:32]
 
 
 def _mark(mark_id: str) -> Transfer:

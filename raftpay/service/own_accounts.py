@@ -29,9 +29,9 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.create_transactions import completed
+from raftpay.ledger.internal import FILES, MARK, NO_CURRENCY, RUNS
 from raftpay.ledger.permissions import OF_FOREIGN_CREDIT, is_theirs
 from raftpay.operations import Operation, Operations
-from raftpay.service.hold_owners import MARK_PREFIX
 from raftpay.service.requests import CheckedRequest
 
 # The accounts that a request uses; None if it concerns all. Any: the request type of its row.
@@ -43,8 +43,7 @@ _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0
 # The ids of an ISO 20022 message name the account whose owner alone may use them (payments/iso20022/booking.py). That
 # owner may also record the message in the register of `raftpay pay`, by transfers that move nothing.
 _OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
-_FILES, _RUNS = "raftpay:files", "raftpay:runs"
-_REGISTER: Final = (Account(_FILES, "XXX"), Account(_RUNS, "XXX"))
+_REGISTER: Final = (Account(FILES, NO_CURRENCY), Account(RUNS, NO_CURRENCY))
 _SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
 _TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
 _LINKED: Final = int(TransferFlag.LINKED)
@@ -97,7 +96,7 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
         if message := _OF_MESSAGE.fullmatch(event.id):
             yield message[1]
             is_plain = event.flags in (0, TransferFlag.LINKED)
-            if is_plain and (event.debit_account, event.credit_account, event.amount) == (_FILES, _RUNS, 0):
+            if is_plain and (event.debit_account, event.credit_account, event.amount) == (FILES, RUNS, 0):
                 continue
         if not event.flags & _TARGETED:
             yield event.debit_account
@@ -127,7 +126,7 @@ def only_theirs(reply: object, prefix: str) -> object:
 
 
 def concerns(transfer: TransferRecord, prefix: str) -> bool:
-    if transfer.debit_account == _FILES and (message := _OF_MESSAGE.fullmatch(transfer.id)):
+    if transfer.debit_account == FILES and (message := _OF_MESSAGE.fullmatch(transfer.id)):
         return is_theirs(message[1], prefix)
     return is_theirs(transfer.debit_account, prefix) or is_theirs(transfer.credit_account, prefix)
 
@@ -158,7 +157,7 @@ def complaint_about(operation: Operation[Any, Any], uses: Uses, request: Any, pr
 def _complaint_about_transfer(event: Transfer) -> str:
     if _OF_PAY.match(event.id):
         return f"ids like {event.id!r} are those of `raftpay pay`: begin yours with a name of your own"
-    if event.id.startswith(MARK_PREFIX):
+    if event.id.startswith(MARK):
         return f"ids like {event.id!r} are reserved for the nodes: begin yours with a name of your own"
     if event.flags & _IMPORTED_HOLD == _IMPORTED_HOLD:
         return f"{event.id!r} is an imported hold, which only a payer for all accounts may place"

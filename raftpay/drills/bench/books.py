@@ -9,11 +9,12 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.errors import Rejected
 from raftpay.ledger import Account, AccountFlag, AccountRecord, AccountsQuery, Transfer
+from raftpay.ledger.internal import BENCH, TEST_CURRENCY
 from raftpay.ledger.types import BATCH_EVENTS_MAX
 
-PREFIX: Final = "raftpay:bench:"
+PREFIX: Final = BENCH
 # ISO 4217 reserves it for tests: in a trial balance it is a line of its own.
-CURRENCY: Final = "XTS"
+CURRENCY: Final = TEST_CURRENCY
 # The hot accounts of shapes.py, and one that can never pay.
 PLATFORM: Final = f"{PREFIX}platform"
 FEES: Final = f"{PREFIX}fees"
