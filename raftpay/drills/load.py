@@ -65,6 +65,11 @@ class Schedule:
         """Plan the next call for now."""
         self._next_s = self.clock()
 
+    def set_rate(self, calls_per_s: float) -> None:
+        """For the calls that are not planned yet."""
+        self._interval_s = 1 / calls_per_s
+        self.skip_backlog()
+
     async def turn(self) -> float | None:
         """Wait for the next call's turn. Returns when it was to begin, or None if there are no more."""
         now_s = self.clock()

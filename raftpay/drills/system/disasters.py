@@ -154,10 +154,11 @@ def _lose_quorum(now: Rehearsal, dice: random.Random) -> None:
 
 
 def _pay_in_vain(now: Rehearsal, dice: random.Random) -> None:
-    """These payments are about to be lost. The receiver has them by then, and the export may."""
+    """These payments are about to be lost. The receiver has the first ones by then, and the export may."""
     now.pay()
     if dice.random() < 0.5:
         now.export()
+    now.shop.rush(dice.randint(*_STEP))
 
 
 def _open(now: Rehearsal) -> None:
@@ -196,7 +197,7 @@ def _lose_relay_hosts(now: Rehearsal, _: random.Random) -> None:
         site.kill("relay")
         lost_at = time.monotonic()
         shutil.rmtree(sites.relay_host(site))
-        now.shop.wait_for_more(_STEP[0])
+        now.shop.rush(_STEP[0])
         if "relay" in (*sites.live.programs, *sites.other.programs):
             now.system.receiver.wait_for(now.last_paid(), PATIENCE_S)
             now.findings.append(taken_over(time.monotonic() - lost_at))

@@ -53,7 +53,7 @@ class Rehearsal:
 
     def pay(self) -> None:
         """Let the shop pay for a while, and the receiver hear of it. Raises LocalClusterError."""
-        self.shop.wait_for_more(self._step)
+        self.shop.rush(self._step)
         if not self.system.receiver.wait_for(self.last_paid(), PATIENCE_S):
             raise LocalClusterError(f"no webhook told of a payment within {PATIENCE_S:g} s")
 
@@ -91,7 +91,8 @@ class Rehearsal:
             raise LocalClusterError("the gateways did not refuse writes as `restored` before they were admitted")
         self.notice(self.sites.live, "writes_not_admitted")
         lost, course = lacking(self._told(), self._transfers()), self.system.course
-        total = course.lost.sums.get(CURRENCY, 0) + sum(line.amount for line in lost)
+        moving = {line for write in self._told() if write.moves for line in write.lines}
+        total = course.lost.sums.get(CURRENCY, 0) + sum(line.amount for line in lost if line in moving)
         course.at_risk = course.lost = Payments(course.lost.count + len(lost), {CURRENCY: total})
         last_ns = self.shop.told[-1][1]
         oldest_ns = next((at_ns for write, at_ns in self.shop.told if {*write.lines} & {*lost}), last_ns)

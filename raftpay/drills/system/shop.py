@@ -25,7 +25,9 @@ from raftpay.drills.system.web import NO_REPLY, fetch
 from raftpay.errors import LocalClusterError, OutcomeUnknown
 
 _CUSTOMERS: Final = 3
-_WRITES_PER_S: Final = 20
+# A trickle, but for the moments around a disaster: a drill mostly waits.
+_WRITES_PER_S: Final = 4
+_RUSH_PER_S: Final = 100
 _RETRY_AFTER_S: Final = 0.3
 
 
@@ -67,6 +69,12 @@ class Shop(Background):
         self._waiting = 0
         self._is_admitted = False
         self._may_go_on: Future[None] = Future()
+
+    def rush(self, payments: int) -> None:
+        """Make so many payments quickly; the next are under way when this returns. Raises LocalClusterError."""
+        self._schedule.set_rate(_RUSH_PER_S)
+        self.wait_for_more(payments)
+        self._schedule.set_rate(_WRITES_PER_S)
 
     def wait_turned_away(self) -> bool:
         """Wait until all customers were told that the ledger is restored. False if they were not."""
