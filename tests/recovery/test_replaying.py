@@ -357,3 +357,15 @@ def test_nothing_follows_a_unit_that_has_other_decimals_now(decimals, back):
     applied(old, new)
 
     assert has(new, "other") == back
+
+
+def test_a_long_run_of_plain_transfers_comes_back():
+    """A page of changes keeps such a run in columns, apart from its other events."""
+    old, new = Ledger(sizes=SIZES), Live()
+    for ledger in (old, new):
+        send(ledger, CreateAccounts([Account("ann", "EUR"), Account("bob", "EUR")], "app"))
+    send(old, *(Transfer(f"t{number}", "ann", "bob", 1) for number in range(500)))
+
+    applied(old, new)
+
+    assert new.lookup_accounts(["bob"])[0].credits_posted == 500
