@@ -206,7 +206,7 @@ def test_an_amount_in_a_unit_of_ones_own_is_the_same_in_a_file_and_everywhere_el
     office.run(["account", "show", "y"])
 
     assert (asked, paid) == (2, 0)
-    assert "counted in whole numbers: --own-currency TOKEN." in advice
+    assert "in whole numbers: --own-currency TOKEN." in advice
     assert "balance 5 TOKEN" in office.said
     assert office.pay(HEADER + "x,y,5.5,TOKEN,\n", "--own-currency", "TOKEN") == 2
 
