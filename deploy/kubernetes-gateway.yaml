@@ -9,6 +9,15 @@ spec:
   ports:
     - {name: https, port: 443, targetPort: https}
 ---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: raftpay-gateway
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: raftpay-gateway}
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -21,6 +30,12 @@ spec:
     metadata:
       labels: {app: raftpay-gateway}
     spec:
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: raftpay-gateway}
       automountServiceAccountToken: false
       securityContext:
         runAsNonRoot: true
@@ -42,6 +57,10 @@ spec:
             - --tls-key=/etc/https/tls.key
           ports:
             - {name: https, containerPort: 7300}
+          # New connections keep coming for a moment after the pod has left its service.
+          lifecycle:
+            preStop:
+              exec: {command: [sleep, "5"]}
           # Also without a cluster, because its errors then tell callers what to do.
           readinessProbe:
             httpGet: {path: /healthz, port: https, scheme: HTTPS}

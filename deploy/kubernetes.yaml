@@ -40,6 +40,7 @@ spec:
     matchLabels: {app: raftpay}
   template:
     metadata:
+      # alerts.yaml finds the nodes by this label, whatever their job is called.
       labels: {app: raftpay}
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9701"}
     spec:
@@ -111,7 +112,12 @@ spec:
             - {name: config, mountPath: /var/lib/raftpay/cluster.toml, subPath: cluster.toml}
             - {name: certificates, mountPath: /var/lib/raftpay/tls}
             - {name: backup, mountPath: /var/lib/raftpay/backup}
+            - {name: tmp, mountPath: /tmp}
       volumes:
+        # `backup verify` and `export --from` rebuild the ledger here. Without it they would fill the data volume.
+        # Run them in a pod of their own if the ledger is large: a pod that fills its machine's disk is evicted.
+        - name: tmp
+          emptyDir: {}
         - name: config
           configMap: {name: raftpay}
         - name: certificates

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 import pytest
+import yaml
 
 from raftpay_cli.root import root
 from tests.hosts import are_permitted, command_inside
@@ -29,12 +30,22 @@ def test_a_cluster_on_three_hosts_pays_while_its_cas_are_replaced_one_is_cut_off
         pytest.skip("the CAs were replaced, but cutting off and moving a host needs root and iproute2")
 
 
-@pytest.mark.parametrize("path", ["deploy/raftpay@.service", "deploy/kubernetes.yaml"])
+@pytest.mark.parametrize(
+    "path",
+    [
+        "deploy/raftpay@.service",
+        "deploy/kubernetes.yaml",
+        "deploy/raftpay-relay.service",
+        "deploy/kubernetes-relay.yaml",
+    ],
+)
 def test_the_commands_in_a_file_exist_with_their_options(path: str) -> None:
     """`make check-deploy` checks the rest of the files in deploy/."""
-    text = (ROOT / path).read_text()
+    text = (ROOT / path).read_text().replace(" $OPTIONS", "")
     called = re.findall(r"(?:^|/|exec |-- )raftpay ([a-z][^]\n]*)", text, re.MULTILINE)
-    called += [words.replace(",", "") for words in re.findall(r"args: \[(.*)\]", text)]
+    if path.endswith(".yaml"):
+        pods = list(yaml.safe_load_all(text))[-1]["spec"]["template"]["spec"]
+        called += [shlex.join(container["args"]) for container in pods["containers"]]
 
     for words in map(shlex.split, called):
         command: click.Command = root
