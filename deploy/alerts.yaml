@@ -124,6 +124,16 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: clients could not use this standby"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#standby_unusable"
+      - alert: RaftpayGatewayFailing
+        expr: >-
+          up{job=~"raftpay.*gateway.*"} == 0 or raftpay_gateway_reaches_ledger == 0 or sum without (kind, code)
+          (rate(raftpay_gateway_requests_total{code=~"internal|unavailable|outcome_unknown|restored"}[2m])) > 0.05 * sum
+          without (kind, code) (rate(raftpay_gateway_requests_total[2m]))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The gateway {{ $labels.instance }} is down, reaches no live ledger, or fails requests"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#gateway_failing"
       - alert: RaftpayRelayStuck
         expr: >-
           max by (job) (raftpay_condition{condition="relay_stuck"} == 1)

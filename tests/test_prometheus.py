@@ -12,6 +12,7 @@ from urllib.parse import urlencode
 import pytest
 import yaml
 
+from raftpay.gateway.metrics import RequestCounts
 from raftpay.health.conditions import CONDITIONS
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_ports
@@ -70,7 +71,12 @@ SITUATIONS = [
 # The same, while a node is scraped.
 BEHIND = {"raftpay_backup_behind_seconds{instance='a'}": "90x20", "raftpay_backup_behind_seconds{instance='b'}": "1x20"}
 SLOWER = {"raftpay_commit_seconds": "0.002x12 0.2x8"}
+SERVED = {"raftpay_gateway_requests_total{code='ok'}": "0+100x20"}
 SCRAPED = [
+    ("GatewayFailing", {"up{job='raftpay-gateway'}": "0x20"}),
+    ("GatewayFailing", {"raftpay_gateway_reaches_ledger": "0x20"}),
+    ("GatewayFailing", SERVED | {"raftpay_gateway_requests_total{code='unavailable'}": "0+10x20"}),
+    ("", SERVED | {"raftpay_gateway_requests_total{code='declined'}": "0+90x20"}),
     ("", BEHIND),
     ("BackupStalled NotReady", BEHIND | {"raftpay_is_ready{instance='b'}": "0x20"}),
     (
@@ -182,14 +188,15 @@ def port_of(cluster: LocalCluster, name: str) -> int:
 
 def test_rules_and_board_name_only_metrics_that_exist_and_prometheus_accepts_the_queries(cluster, query) -> None:
     _, text = get(port_of(cluster, "n1"), "/metrics")
+    text += "".join(RequestCounts().lines(reaches_ledger=True))
     exported = set(re.findall(r"^(?:# TYPE )?(raftpay_\w+)", text, re.MULTILINE))
     expressions = [*QUERIES, *(rule["expr"] for rule in RULES.values())]
 
     promtool("check", "metrics", given=text)
     assert set(re.findall(r"raftpay_\w+", " ".join(expressions))) <= exported
     filled = [each.replace("$job", "raftpay").replace("$__rate_interval", "1m") for each in QUERIES]
-    # Without backup or certificates a few panels stay empty.
-    empty = r"backup|certificate"
+    # Without trouble, backup or certificates a few panels stay empty.
+    empty = r"backup|certificate|condition|standby"
     for expression in filled:
         query(expression)
         if not re.search(empty, expression):

@@ -117,7 +117,8 @@ def _consequence(leader: NodeStatus, *, accepts_loss: bool) -> str:
         f"up to {following.source}{last}."
     )
     cut_off = " Unless it has a lease, it takes payments while it is cut off from that target: keep its nodes down."
-    return told + cut_off * accepts_loss
+    other_cas = " WARNING: this standby trusts other CAs, so that cluster's clients may be unable to connect to it."
+    return told + cut_off * accepts_loss + other_cas * following.has_other_cas
 
 
 def _opened(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
@@ -148,3 +149,5 @@ def _facts(found: FollowingInfo) -> Iterator[tuple[str, str]]:
     if found.time:
         yield "backed up at", f"{moment(found.time)}, {duration(time.time() - found.time / 1e9)} ago"
     yield "problem", found.problem or "none"
+    if found.has_other_cas:
+        yield "warning", "it trusts other CAs than the first cluster: see `raftpay doctor`"

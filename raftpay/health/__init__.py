@@ -8,10 +8,24 @@ server extra. The rule about the backup is here, because the simulator uses it a
 from collections.abc import Sequence
 from typing import Final
 
-from raftpay.operations import NodeStatus
+from raftpay.operations import NodeStatus, ShippingInfo
 
 # The backup is usually a second old.
 BACKUP_BEHIND_S_MAX: Final = 30.0
+
+
+def best_shipper(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> tuple[str, ShippingInfo, bool] | None:
+    """The node whose word on the backup's age counts, its report, and whether it can know. None without a backup."""
+    # While the task passes from one node to another, the leader knows how far behind the backup is.
+    shippers = [node for node in nodes if node.shipping and node.shipping.is_shipping] or [leader]
+    # A node that has just started, or whose ledger lags, does not know for how long the backup has been stalled.
+    recent = leader.ledger_time - int(BACKUP_BEHIND_S_MAX * 10**9)
+    reports = [
+        (node.name, node.shipping, node.shipping.has_caught_up and node.ledger_time >= recent)
+        for node in shippers
+        if node.shipping
+    ]
+    return min(reports, key=lambda report: (not report[2], report[1].behind_s), default=None)
 
 
 def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
@@ -27,15 +41,10 @@ def backup_problem(leader: NodeStatus, nodes: Sequence[NodeStatus]) -> str:
     # A node that stands in has yet to read that object.
     if damaged := next((name for name, info in backups.items() if info.damage), None):
         return f"a restore would fail. {damaged} reports: {backups[damaged].damage}"
-    # While the task passes from one node to another, the leader knows how far behind the backup is.
-    shipping = {name: info for name, info in backups.items() if info.is_shipping} or {leader.name: leader.shipping}
-    # A node that has just started, or whose ledger lags, does not know for how long the backup has been stalled.
-    lagging = {node.name for node in nodes if leader.ledger_time - node.ledger_time > BACKUP_BEHIND_S_MAX * 10**9}
-    knowing = {name: info for name, info in shipping.items() if info.has_caught_up and name not in lagging}
+    name, best, is_knowing = best_shipper(leader, nodes) or (leader.name, leader.shipping, False)
     failing = next((name for name, info in backups.items() if info.problem), None)
-    if not knowing and failing is not None:
+    if not is_knowing and failing is not None:
         return f"no node knows the backup to be up to date. {failing} reports: {backups[failing].problem}"
-    name, best = min((knowing or shipping).items(), key=lambda item: item[1].behind_s)
     if best.behind_s <= BACKUP_BEHIND_S_MAX:
         return ""
     why = best.problem or "the target is too slow, or does not answer"

@@ -216,6 +216,20 @@ CONDITIONS: Final = {
         effect="After a switch, programs with the first cluster's certificates may be unable to connect.",
         sign=signs.standby_unusable,
     ),
+    "gateway_failing": HealthCondition(
+        "a gateway fails its callers",
+        Alert(
+            "GatewayFailing",
+            "2m",
+            'up{job=~"raftpay.*gateway.*"} == 0 or raftpay_gateway_reaches_ledger == 0 or sum without (kind, code) '
+            '(rate(raftpay_gateway_requests_total{code=~"internal|unavailable|outcome_unknown|restored"}[2m])) '
+            "> 0.05 * sum without (kind, code) (rate(raftpay_gateway_requests_total[2m]))",
+            "The gateway {{ $labels.instance }} is down, reaches no live ledger, or fails requests",
+        ),
+        "If `raftpay status` finds nothing, read the gateway's log, and check its addresses and its way to the nodes.",
+        when="It is down, reaches no live ledger, or fails 5% of its requests. Only Prometheus sees this: the cluster "
+        "does not know its gateways.",
+    ),
     "relay_stuck": HealthCondition(
         "an endpoint of the relay is stuck",
         Alert("RelayStuck", "1m"),

@@ -157,7 +157,7 @@ def test_every_condition_has_a_case():
     measured = {one.condition for make, _, _ in SICK.values() for one in make(Story()).diagnosis().findings}
 
     # These have tests of their own.
-    assert CONDITIONS.keys() - measured - {name for name, _, _ in REPORTED} == {"unobserved"}
+    assert CONDITIONS.keys() - measured - {name for name, _, _ in REPORTED} == {"unobserved", "gateway_failing"}
 
 
 def test_every_cause_has_a_case():

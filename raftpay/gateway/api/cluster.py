@@ -8,8 +8,10 @@ from raftpay.app.units import units_for
 from raftpay.app.views import Decimals, Sum, Timestamp
 from raftpay.gateway.asked import Asked
 from raftpay.gateway.routes import Call, route
+from raftpay.health import best_shipper
 from raftpay.health.findings import Diagnosis
 from raftpay.health.observed import Observed
+from raftpay.health.signs import takes_payments
 from raftpay.indicators import SAMPLES_MAX
 from raftpay.money.units import decimals_of
 from raftpay.operations.relays import EndpointInfo
@@ -98,17 +100,16 @@ async def get_cluster(call: Call) -> ClusterView:
     statuses = [node.status for node in nodes if node.status is not None]
     best = max(statuses, key=lambda status: (status.term, status.commit_index), default=None)
     leader = next((status for status in statuses if status.name == diagnosis.leader), None)
-    backups = [status.shipping for status in statuses if status.shipping is not None]
-    shipping = [info for info in backups if info.is_shipping]
+    shipper = best_shipper(leader or best, statuses) if best else None
     return ClusterView(
         id=best.cluster_id if best else None,
         leader=diagnosis.leader,
-        takes_payments=bool(leader and leader.is_ready and leader.epoch.is_open and not leader.refusal),
+        takes_payments=bool(leader and takes_payments(leader)),
         lineage=str(best.epoch.lineage) if best else None,
         accounts=best.accounts if best else None,
         transfers=best.transfers if best else None,
         holds=best.pendings if best else None,
-        backup_age_s=max((info.behind_s for info in shipping or backups), default=None),
+        backup_age_s=shipper[1].behind_s if shipper else None,
         time=timestamp_of(int(diagnosis.time_s * 10**9)),
         nodes=[_node_view(node, best.commit_index if best else 0) for node in nodes],
         relays=best.relays if best else [],

@@ -32,6 +32,8 @@ function verdict() {
   const time = `As of ${clock(seen.at / 1000)}.`;
   if (cluster.id === null) return ["bad", "The cluster does not answer: the gateway reaches none of its nodes.", time];
   if (!cluster.takes_payments) return ["bad", diagnosis.summary, `It takes no payments. ${time}`];
+  const critical = diagnosis.findings.find((one) => one.is_critical);
+  if (critical) return ["warn", diagnosis.summary, `${critical.effect} ${time}`];
   const tone = diagnosis.findings.length || diagnosis.pending.length ? "warn" : "good";
   return [tone, diagnosis.summary, `It takes payments. ${time}`];
 }
@@ -58,7 +60,7 @@ function findingCard(key, finding, isPending) {
 
 function drawFindings({ findings, pending, notes }, isKnown) {
   const all = [...findings, ...pending];
-  const keys = all.map((one, index) => `${index} ${one.node} ${one.cause}`);
+  const keys = all.map((one, index) => `${index} ${one.node} ${one.condition}`);
   for (const key of findingCards.keys()) if (!keys.includes(key)) findingCards.delete(key);
   const cards = all.map((one, index) => findingCard(keys[index], one, pending.includes(one)));
   const list = byId("findings");
