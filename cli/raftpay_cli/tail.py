@@ -83,8 +83,11 @@ def tail(
         read = partial(_read, client, internal=not no_internal, rewind=rewind)
         try:
             for page in _pages(read, cursor, follow=not no_follow):
-                for loss in _passed(page, cursor) if rewind else ():
-                    sys.stdout.write(f"{_rewound(loss, is_json=settings.is_json)}\n")
+                for loss in _passed(page, cursor):
+                    if rewind:
+                        sys.stdout.write(f"{_rewound(loss, is_json=settings.is_json)}\n")
+                    else:
+                        say(f"The ledger was restored to event {loss.sequence}: later numbers are given out again.")
                 lines = (json_text(_value(one)) if settings.is_json else printable(_line(one)) for one in page.items)
                 sys.stdout.write("".join(f"{line}\n" for line in lines))
                 if cursor_file is not None and page.cursor != cursor:
