@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import contextlib
+import logging
 import re
 from collections import deque
 from collections.abc import Callable
@@ -16,8 +17,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from nats.aio.client import Client
 
 from raftpay.errors import ConfigError
+from raftpay.log import log_line
 from raftpay.relay.endpoints import DeliveryError, Nats
 
+_log: Final = logging.getLogger("raftpay.relay")
 # Of a stream that the relay creates. Few events are repeated, but only once the relay is back.
 _DUPLICATE_WINDOW_S: Final = 3600.0
 _CLOSE_S_MAX: Final = 1.0
@@ -55,7 +58,7 @@ class NatsConnection:
     error: what the library last reported.
     """
 
-    def __init__(self, endpoint: Nats, folder: Path, subjects: set[str], on_closed: Callable[[], None]) -> None:
+    def __init__(self, endpoint: Nats, folder: Path, subjects: list[str], on_closed: Callable[[], None]) -> None:
         self._ways = deque(way for one in endpoint.url.replace(",", " ").split() or [""] for way in _ways_to(one))
         self._options = _credentials_in(folder / endpoint.credentials_file) if endpoint.credentials_file else {}
         if endpoint.ca_file or endpoint.certificate_file or endpoint.key_file or "tls://" in endpoint.url:
@@ -64,6 +67,7 @@ class NatsConnection:
         self._endpoint, self._subjects, self._on_closed = endpoint, subjects, on_closed
         self.client: Client | None = None
         self.error = ""
+        self._is_own: dict[str, bool] = {}
 
     async def open(self) -> Client:
         """Begins with another server each time. Raises DeliveryError, and whatever the library does."""
@@ -79,7 +83,7 @@ class NatsConnection:
         for _ in range(len(self._ways)):
             await self.aclose()
             self._ways.rotate(-1)
-            self.client, self.error = Client(), ""
+            self.client, self.error, self._is_own = Client(), "", {}
             try:
                 await self.client.connect(error_cb=note, closed_cb=closed, **once, **self._ways[-1], **self._options)
             except (nats.errors.Error, OSError) as error:
@@ -98,7 +102,7 @@ class NatsConnection:
             found = (await streams.stream_info(name)).config.num_replicas or 1
         except nats.js.errors.NotFoundError:
             # NATS refuses subjects that overlap.
-            widest = (one for one in self._subjects if not any(one.startswith(f"{other}.") for other in self._subjects))
+            widest = {one for one in self._subjects if not any(one.startswith(f"{other}.") for other in self._subjects)}
             subjects = sorted(f"{one}.>" for one in widest)
             await streams.add_stream(
                 name=name, subjects=subjects, duplicate_window=_DUPLICATE_WINDOW_S, num_replicas=replicas
@@ -107,6 +111,25 @@ class NatsConnection:
             if found < replicas:
                 advice = f"run `nats stream edit {name} --replicas {replicas}`"
                 raise DeliveryError(f"replicas of the stream {name}: found {found}, expected {replicas}; {advice}")
+
+    async def is_own(self, stream: str) -> bool:
+        """Whether the stream takes this endpoint's subjects and nothing else. False if it may not be asked."""
+        if stream not in self._is_own:
+            assert self.client is not None
+            try:
+                config = (await self.client.jetstream().stream_info(stream)).config
+                is_own = config.subjects == [f"{self._endpoint.subject}.>"] and not config.sources
+                version = self.client.connected_server_version
+                if (version.major, version.minor, version.patch) < (2, 10, 14):
+                    # There, a stream that has this one as a source would check the expected sequences against its own.
+                    others = await self.client.jetstream().streams_info()
+                    is_own &= all(source.name != stream for one in others for source in one.config.sources or ())
+            except nats.errors.Error:
+                is_own, self.error = False, ""
+            self._is_own[stream] = is_own
+            if not is_own:
+                log_line(_log, logging.INFO, "one event at a time, because the stream may be shared", stream=stream)
+        return self._is_own[stream]
 
     async def aclose(self) -> None:
         client, self.client = self.client, None

@@ -12,13 +12,14 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from raftpay.client import AsyncClient
 from raftpay.client.cursor_file import save_cursor, saved_cursor
 from raftpay.errors import ConfigError
 from raftpay.log import log_line
 from raftpay.relay.delivery import Sender
 from raftpay.relay.endpoints import Endpoints, Webhook
-from raftpay.relay.events import Event
 from raftpay.relay.follower import SAVE_S, Follower, Source, patiently
 from raftpay.relay.jetstream import JetStreamSender
 from raftpay.relay.position import Position
@@ -33,9 +34,11 @@ def sender_of(endpoints: Endpoints, name: str, folder: Path) -> Sender:
     try:
         if isinstance(endpoint, Webhook):
             return WebhookSender(endpoint, folder)
-        place = endpoint.url, endpoint.stream
-        subjects = {one.subject for one in endpoints.nats.values() if (one.url, one.stream) == place}
-        return JetStreamSender(endpoint, folder, subjects)
+        near = [one for one in endpoints.nats.values() if one.url == endpoint.url]
+        if sum(f"{one.subject}.".startswith(f"{endpoint.subject}.") for one in near) > 1:
+            # Another endpoint publishes within its subjects, which the stream cannot tell.
+            endpoint = replace(endpoint, in_flight=1)
+        return JetStreamSender(endpoint, folder, [one.subject for one in near if one.stream == endpoint.stream])
     except ConfigError as error:
         raise ConfigError(f"[{name}] {error}") from error
 
@@ -43,7 +46,7 @@ def sender_of(endpoints: Endpoints, name: str, folder: Path) -> Sender:
 async def send_test(sender: Sender) -> None:
     """Raises DeliveryError."""
     async with contextlib.aclosing(sender):
-        await sender.send([Event.test()])
+        await sender.send_test()
 
 
 @contextlib.contextmanager

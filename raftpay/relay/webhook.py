@@ -114,6 +114,9 @@ class WebhookSender:
             raise DeliveryError(f"it answered {status}", pause_of(retry_after))
         return len(bodies)
 
+    async def send_test(self) -> None:
+        await self.send([Event.test()])
+
     def _fitting(self, events: Sequence[Event]) -> list[bytes]:
         bodies: list[bytes] = []
         room = self._smaller_bytes if time.monotonic() < self._smaller_until else self._bytes_max

@@ -9,6 +9,7 @@ import subprocess
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from nats.js.api import StreamSource
 
 from raftpay.relay.endpoints import DeliveryError
 from tests.node.cluster import run_scenario
@@ -21,29 +22,65 @@ def sequences(events):
     return [one["sequence"] for one in events]
 
 
-def test_no_event_overtakes_one_that_the_stream_refuses_and_two_endpoints_share_a_stream(tmp_path):
+def test_no_event_overtakes_one_that_the_stream_refuses(tmp_path):
     async def scenario():
-        events = [event(number, {20: 9000, 50: 2_000_000}.get(number, 0)) for number in range(1, 201)]
-        async with Brokers(tmp_path, 3) as bus, await bus.connect() as client:
-            text = "".join(bus.table(f'subject = "{name}"\nreplicas = 3', name=name) for name in ("one", "two"))
+        events = [event(number, {20: 9000, 150: 2_000_000}.get(number, 0)) for number in range(1, 201)]
+        async with (
+            Brokers(tmp_path, 3) as bus,
+            await bus.connect() as client,
+            sender(tmp_path, bus.table("replicas = 3")) as to,
+        ):
+
+            async def is_up():
+                with contextlib.suppress(DeliveryError):
+                    return await to.send(events[:1])
+
+            await until(is_up)
+            config = (await bus.wait_stored(1)).config
+            await client.jetstream().update_stream(config, max_msg_size=5000)
+
+            assert (await to.send(events[1:100]), config.num_replicas) == (18, 3)
+            await send_all(to, events[19:100])
+            await to.send_test()
+            await send_all(to, events[90:])
+
+            stored = await bus.stored()
+            assert sequences(stored) == [*range(1, 101), 0, *range(101, 201)]
+            assert sequences(each for each in stored if "fetch" in each) == [20, 150]
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("other", ["two", "one.two"])
+def test_two_endpoints_share_a_stream_one_event_at_a_time(tmp_path, other):
+    async def scenario():
+        events = list(map(event, range(1, 51)))
+        async with Brokers(tmp_path) as bus:
+            text = bus.table('subject = "one"') + bus.table(f'subject = "{other}"', name="other")
             async with sender(tmp_path, text) as one, sender(tmp_path, text, 1) as two:
+                assert [await to.send(events) for to in (one, two)] == [1, 1]
+                await asyncio.gather(send_all(one, events), send_all(two, events))
 
-                async def is_up():
-                    with contextlib.suppress(DeliveryError):
-                        return await one.send(events[:1])
+            for subject in ("one", other):
+                assert sequences(await bus.stored(f"{subject}.transaction.made")) == list(range(1, 51))
 
-                await until(is_up)
-                config = (await bus.wait_stored(1)).config
-                await client.jetstream().update_stream(config, max_msg_size=5000)
+    run_scenario(scenario)
 
-                await send_all(one, events[:100])
-                assert (one.events_max > 1, config.num_replicas) == (True, 3)
-                await asyncio.gather(send_all(one, events[90:]), send_all(two, events))
 
-            for subject in ("one", "two"):
-                stored = await bus.stored(f"{subject}.transaction.made")
-                assert sequences(stored) == list(range(1, 201))
-                assert sequences(each for each in stored if "fetch" in each) == [20, 50]
+def test_a_stream_that_has_this_one_as_its_source_gets_every_event(tmp_path):
+    async def scenario():
+        async with Brokers(tmp_path) as bus, await bus.connect() as client, sender(tmp_path, bus.table()) as to:
+            streams = client.jetstream()
+            await streams.add_stream(name="S", subjects=["raftpay.>"])
+            await streams.add_stream(name="ALL", subjects=["more"], sources=[StreamSource("S")])
+            await streams.publish("more")
+
+            await send_all(to, list(map(event, range(1, 21))))
+
+            async def has_all():
+                return (await streams.stream_info("ALL")).state.messages == 21
+
+            await until(has_all)
 
     run_scenario(scenario)
 
