@@ -210,7 +210,7 @@ async def _run(made: Bench) -> Result:
 
 
 def _left(result: Result) -> str:
-    balances = "their balances are zero" if result.is_settled else "their balances are not zero until the next bench"
+    balances = "their balances are zero" if result.is_settled else "not all are at zero, and the next bench tries again"
     return f"The bench has left {result.left:,} transfers between its accounts {PREFIX}… in the ledger; {balances}."
 
 

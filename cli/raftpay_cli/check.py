@@ -48,7 +48,7 @@ def check(settings: Settings, deep: bool, data: tuple[Path, ...]) -> int:
     one before, recomputes all balances, checks the targets of posts, voids and reversals, and looks for repeated ids.
     It then rebuilds the ledger from snapshot and journal, and compares it with the sealed rows, the other directories
     and the running node. That takes as much memory as a node. Nothing on disk changes, but a stopped node cannot start
-    meanwhile.
+    meanwhile. If no directory is on this machine, the exit code is 4.
 
     Recent entries that are in only one journal are compared with nothing, so give the directories of all nodes. Entries
     that may be uncommitted are replayed too: a node that was stopped while fetching history, with a segment's worth of
@@ -69,11 +69,12 @@ def check(settings: Settings, deep: bool, data: tuple[Path, ...]) -> int:
         value["history"] = history_value(history)
         value["is_good"] = value.get("is_good", True) and history.is_good
     emit(value, is_json=settings.is_json, table=lambda: _all_tables(outcome, history))
-    is_good = (outcome is None or outcome.is_good) and (history is None or history.is_good)
-    if is_good and outcome is not None and len(outcome.nodes) > 1 == len(outcome.digests):
-        # Its own books are balanced, but they could not be compared with any others.
-        return ExitCode.NOT_COMMITTED
-    return ExitCode.OK if is_good else ExitCode.REFUSED
+    is_unread = history is not None and not history.archives
+    if (outcome is not None and not outcome.is_good) or not (history is None or history.is_good or is_unread):
+        return ExitCode.REFUSED
+    # One node's books are balanced, but they could not be compared with any others.
+    is_alone = outcome is not None and len(outcome.nodes) > 1 == len(outcome.digests)
+    return ExitCode.NOT_COMMITTED if is_alone or is_unread else ExitCode.OK
 
 
 def _units(settings: Settings, outcome: Check) -> dict[str, int]:

@@ -48,6 +48,9 @@ def _replay_value(made: "Replay | None") -> dict[str, int | bool] | None:
 
 def history_tables(checked: "DeepCheck") -> Iterator[Table | Text | str]:
     yield ""
+    if not checked.archives:
+        yield Text("No history was checked: no node has its data on this machine. Run this on a node's host.", "yellow")
+        return
     yield "History, every row read"
     shown = table("node", "segments", "rows", "digest", "", right=["segments", "rows"])
     for archive in checked.archives:

@@ -19,7 +19,7 @@ from raftpay.drills.judge import judge, ledger_size
 from raftpay.drills.payers import Payers
 from raftpay.drills.picture.timeline import Span, gap_around
 from raftpay.drills.recovering import nodes_of
-from raftpay.drills.report import Course, Strike
+from raftpay.drills.report import Course, Strike, payments
 from raftpay.drills.strikes import CLOCKS_VARIABLE, ISOLATED_KINDS, Strikes
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster
 from raftpay.local.ports import free_pairs
@@ -79,7 +79,9 @@ def drill_faults(options: FaultsOptions, folder: Path, course: Course, say: Call
             for name in cluster.names:
                 cluster.wait_answer(name)
             say(f"{payers.sent:,} payments answered; looking for each of them on every node")
-            course.findings += judge(nodes_of(cluster), payers).findings
+            verdict = judge(nodes_of(cluster), payers)
+            course.findings += verdict.findings
+            course.lost = payments(payers, verdict.missing)
             course.ledger = ledger_size(cluster.addresses[0])
         cluster.kill_all()
 

@@ -20,6 +20,7 @@ def drill_quorum(folder: Path, course: Course, say: Callable[[str], None]) -> No
         leader = cluster.wait_leader()
         *others, left = sorted(cluster.names, key=lambda name: name != leader)
         course.disaster = f"the disks of {' and '.join(others)} are lost"
+        safe_ns = cluster.wait_answer(left).ledger_time
         lose(cluster, others, payers, course)
         survivor = cluster.config.node(left).data
     plan = make_plan([survivor], WindowSizes())
@@ -27,4 +28,4 @@ def drill_quorum(folder: Path, course: Course, say: Callable[[str], None]) -> No
     with recovered(
         folder / "recovered", course, lambda config: carry_out(plan, config, time.time_ns(), sizes=WindowSizes())
     ) as found:
-        account_for(payers, found.cluster, course, say, until_ns=found.books.time)
+        account_for(payers, found.cluster, course, say, until_ns=max(found.books.time, safe_ns))

@@ -101,7 +101,8 @@ def account_for(
 ) -> None:
     """Find what the cluster lacks of what these payers were told before the disaster, and send it again.
 
-    until_ns: the time of the books with which it began.
+    until_ns: the time of the books with which it began, and at least one that was seen to be safe before the disaster.
+        Otherwise a recovery that leaves out too much would set its own mark.
     """
     verdict = judge(nodes_of(cluster), payers, until_ns=until_ns)
     course.findings += verdict.findings

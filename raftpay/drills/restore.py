@@ -49,10 +49,8 @@ def drill_restore(folder: Path, course: Course, say: Callable[[str], None]) -> N
         course.cluster_id, course.acks = cluster.config.cluster_id, payers.acks
         payers.wait_for_more(course.step)
         # So that the payers' accounts are in the backup, however soon the disks are lost.
-        leader = cluster.address(cluster.wait_leader())
-        wait_backed_up(
-            backups, course.cluster_id, None, index=ask_patiently(leader, Operations.status, Request()).applied_index
-        )
+        safe = cluster.wait_answer(cluster.wait_leader())
+        wait_backed_up(backups, course.cluster_id, None, index=safe.applied_index)
         payers.wait_for_more(course.step)
         course.disaster = "all disks are lost"
         lose(cluster, cluster.names, payers, course)
@@ -60,7 +58,7 @@ def drill_restore(folder: Path, course: Course, say: Callable[[str], None]) -> N
     history = backups.history(course.cluster_id)
     recipe = history.recipe(history.end)
     with recovered(folder / "restored", course, lambda config: fill(backups, recipe, config)) as found:
-        account_for(payers, found.cluster, course, say, until_ns=found.books.time)
+        account_for(payers, found.cluster, course, say, until_ns=max(found.books.time, safe.ledger_time))
 
 
 def drill_restore_live(live: LiveNode, backups: Backups, folder: Path, course: Course) -> None:

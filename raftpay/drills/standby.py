@@ -61,6 +61,7 @@ def drill_promote(folder: Path, course: Course, say: Callable[[str], None]) -> N
     """Lose the first cluster, and go on with the standby."""
     with _followed(folder, course) as (first, standby, payers):
         course.disaster = "the first cluster is lost"
+        safe_ns = standby.wait_answer(standby.wait_leader()).ledger_time
         lose(first, first.names, payers, course)
         course.moments["decided"] = time.monotonic()
         with Client(standby.addresses, deadline_s=PATIENCE_S) as client:
@@ -68,7 +69,7 @@ def drill_promote(folder: Path, course: Course, say: Callable[[str], None]) -> N
             course.moments["restored"] = time.monotonic()
             time_of_books = client.status().epoch.time
         finding = pay_on(standby, course)
-        account_for(payers, standby, course, say, until_ns=time_of_books)
+        account_for(payers, standby, course, say, until_ns=max(time_of_books, safe_ns))
         course.findings.append(finding)
 
 

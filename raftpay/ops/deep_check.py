@@ -111,7 +111,7 @@ class DeepCheck:
 
     @property
     def is_good(self) -> bool:
-        return not self.differences and not any(archive.problems for archive in self.archives)
+        return bool(self.archives) and not self.differences and not any(one.problems for one in self.archives)
 
 
 def check_deeply(

@@ -1,17 +1,23 @@
 """`raftpay drill gray`: one short case with real processes, and what it makes of its measurements."""
 
+import itertools
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from raftpay.drills import gray
 from raftpay.drills.folder import PAGE_NAME
 from raftpay.drills.gray import findings_of, first_well_s
+from raftpay.drills.payers import Payers
 from raftpay.drills.picture.timeline import Ack, Span
 from raftpay.drills.report import Case
+from tests.health.story import Story
 
 HEALED = Case(
     kind="link",
@@ -34,23 +40,47 @@ HEALED = Case(
 def test_a_leader_on_slow_links_is_diagnosed_and_replaced_and_no_payment_is_lost(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "raftpay_cli", "drill", "gray", "--kinds", "link", "--on", "leader"]
 
-    ended = subprocess.run(
-        [*command, "--calm", "8", "--seconds", "0", "--json", "--out", str(tmp_path)],
-        capture_output=True,
-        text=True,
-        timeout=240,
-        check=False,
-    )
+    command += ["--calm", "8", "--seconds", "0", "--json", "--out", str(tmp_path)]
+    # Other tests can really starve a node, or slow or fill its disk. They do not slow a link or stop a node, and a
+    # stall that looks so does not come three times running.
+    for _ in range(3):
+        ended = subprocess.run(command, capture_output=True, text=True, timeout=240, check=False)
+        report = json.loads(ended.stdout or pytest.fail(ended.stderr))
+        (case,) = report["cases"]
+        assert [finding["is_good"] for finding in report["findings"][3:]] == [True] * 6
+        if not (blamed := [said for said in case["wrong"] if not re.search("starved_cpu|slow_disk|_filling", said)]):
+            break
 
-    report = json.loads(ended.stdout or pytest.fail(ended.stderr))
-    (case,) = report["cases"]
+    assert blamed == []
     assert 0 < case["detected_s"] <= case["diagnosed_s"], case
     assert case["during_ms"] > 0
     # The links add 50 ms, which only a very busy machine can hide.
     assert case["handed_over_s"] is not None or case["before_ms"] > 25, case
-    # The first three findings are about time, which a busy machine spoils.
-    assert [finding["is_good"] for finding in report["findings"][3:]] == [True] * 6
     assert "Sick nodes" in next(tmp_path.glob(f"*/{PAGE_NAME}")).read_text()
+
+
+@pytest.mark.parametrize(
+    ("first", "wrong"), [(None, []), ("sick", ["n2 slow_disk"]), ("calm", ["n2 slow_disk while calm", "n2 slow_disk"])]
+)
+def test_a_finding_about_a_node_that_was_not_made_sick_is_counted(first, wrong, monkeypatch) -> None:
+    story = Story()
+
+    def begin(phase):
+        if phase == "sick":
+            story.delay("n1")
+        if phase == first:
+            story.change("n2", fsync_s=0.02, fsync_mean_s=0.02)
+
+    clock = SimpleNamespace(monotonic=itertools.count().__next__, sleep=lambda _: None)
+    cluster = SimpleNamespace(names=story.names, addresses=story.names, slow=lambda *_: begin("sick"))
+    monkeypatch.setattr(gray, "time", clock)
+    monkeypatch.setattr(gray, "_PATIENCE_S", 2)
+    monkeypatch.setattr(gray, "diagnose", lambda _: story.diagnosis())
+    begin("calm")
+
+    case = gray._case("link", "leader", gray.GrayOptions([], [], 3, 2, 2), gray._Rounds(cluster, Payers([]), "n1"), 0)
+
+    assert (case.wrong, case.diagnosed_s is not None) == (wrong, True)
 
 
 @pytest.mark.parametrize(

@@ -106,7 +106,8 @@ def test_the_backup_of_a_cluster_in_use_is_restored_beside_it(live: LocalCluster
     assert [one["drill"] for one in json.loads(listed.stdout)] == ["restore"]
 
 
-def test_what_reaches_the_backup_after_the_drill_began_counts_as_lost(live: LocalCluster, tmp_path: Path) -> None:
+def test_what_reaches_the_backup_after_the_drill_began_counts_as_lost(live, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("raftpay.drills.restore._BEHIND_S_MAX", 0.0)
     assert live.config.backup is not None
     target, stalled = Path(live.config.backup.target.removeprefix("file://")), tmp_path / "stalled"
     with Client(live.addresses) as client:
@@ -127,12 +128,14 @@ def test_what_reaches_the_backup_after_the_drill_began_counts_as_lost(live: Loca
     with ThreadPoolExecutor() as pool:
         pool.submit(resume)
         try:
-            report = drill("restore", *words)
+            report = drill("restore", *words, expected=ExitCode.REFUSED)
         finally:
             is_over.set()
 
     assert report["lost"] == {"count": 1, "sums": {"EUR": 55}}
     assert report["lost_age_s"] > 0
+    failed = [one["claim"] for one in report["findings"] if not one["is_good"]]
+    assert failed == ["the backup was at most 0 s behind when the drill began"]
 
 
 def catch_up(copy: Path, target: Path) -> None:

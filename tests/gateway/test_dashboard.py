@@ -18,6 +18,7 @@ from raftpay.operations import OfRelay, Operations, RelayAct, Role
 from raftpay.operations.relays import RelayProgress, RelayReport
 from tests.gateway.browser import Browser, raftpay_up
 from tests.gateway.web import in_thread
+from tests.test_planted_faults import with_money_from_nowhere
 
 HOSTILE = '<img src=x onerror="throw 1"><script>throw 2</script>'
 HOSTILE_ID = "<b>x</b>/#?&%41"
@@ -207,6 +208,16 @@ def test_a_cluster_with_tls_asks_for_a_token_and_has_no_buttons(page, secure_clu
             page.wait_for_text("#sign-in-error", "refused")
             assert page.texts("#node-list li") == []
     assert tester.Tester(secure_cluster).routes() == []
+
+
+def test_a_ledger_that_does_not_balance_is_not_called_healthy(page, tmp_path):
+    def look(config):
+        with in_thread(Options(config.client_addresses)) as web:
+            page.get(web.url)
+            page.wait_for_text("#totals .bad", "NO")
+            page.wait_for_text("#sentence", "The ledger does not balance")
+
+    with_money_from_nowhere(tmp_path, look)
 
 
 def test_a_plain_gateway_has_no_buttons_and_says_that_its_cluster_does_not_answer(page):

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from raftpay.client import AsyncClient, NodeStatus
-from raftpay.drills.bench.books import SHAPE_ACCOUNTS, open_accounts, open_missing, settle
+from raftpay.drills.bench.books import SHAPE_ACCOUNTS, are_settled, open_accounts, open_missing, settle
 from raftpay.drills.bench.loads import Load, Payers
 from raftpay.drills.bench.record import Record
 from raftpay.drills.bench.result import NodeUse, Result, Run
@@ -69,9 +69,9 @@ class Bench:
                         raise
                     self._on_rejected(load, error)
                 made += 0 if load.is_reading else self._done_in_all()
-            is_settled = True
             try:
                 made += await settle(client)
+                is_settled = await are_settled(client)
             except ClientError:
                 is_settled = False  # What was measured is worth more; the next bench settles it.
         return Result(

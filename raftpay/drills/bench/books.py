@@ -70,5 +70,9 @@ async def settle(client: AsyncClient) -> int:
     return len(back)
 
 
+async def are_settled(client: AsyncClient) -> bool:
+    return all(one.credits_posted == one.debits_posted for one in await _accounts(client))
+
+
 async def _accounts(client: AsyncClient) -> list[AccountRecord]:
     return [account async for account in client.iter_accounts(AccountsQuery(PREFIX, limit=BATCH_EVENTS_MAX))]

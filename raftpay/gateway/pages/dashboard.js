@@ -13,7 +13,7 @@ const TOTALS_PAUSE_S = 3;
 const FRESH_S = 6;
 
 // seen: the last answers about the cluster, with their time. failure: of the last attempt. testing: see tester.js.
-const state = { seen: null, failure: null, testing: null };
+const state = { seen: null, failure: null, testing: null, isUnbalanced: false };
 const openedAt = Date.now();
 const windowSeconds = () => Number(byId("window").value);
 
@@ -31,6 +31,7 @@ function verdict() {
   const { cluster, diagnosis } = seen;
   const time = `As of ${clock(seen.at / 1000)}.`;
   if (cluster.id === null) return ["bad", "The cluster does not answer: the gateway reaches none of its nodes.", time];
+  if (state.isUnbalanced) return ["warn", "The ledger does not balance.", `Stop payments, and run raftpay check. ${time}`];
   if (!cluster.takes_payments) return ["bad", diagnosis.summary, `It takes no payments. ${time}`];
   const critical = diagnosis.findings.find((one) => one.is_critical);
   if (critical) return ["warn", diagnosis.summary, `${critical.effect} ${time}`];
@@ -121,6 +122,7 @@ async function askTester() {
 async function askTotals() {
   try {
     const { items } = await ask("v1/trial-balance");
+    state.isUnbalanced = items.some((line) => !line.is_balanced);
     const { whole, add } = table({ Currency: "", Accounts: "number", Debits: "number", Credits: "number", Held: "number", Balanced: "number" });
     for (const line of items) {
       const sums = [line.debits_posted, line.credits_posted, line.debits_pending].map((sum) => money(sum, line.decimals));
