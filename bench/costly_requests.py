@@ -192,7 +192,7 @@ def sender(address: str, certificate: Path, token: str) -> Iterator[Callable[[st
             raise ConnectionError(f"{address} hung up on {method}")
 
         if token:
-            send("log_in", [token])
+            assert send("log_in", [token]).error is None
         yield send
 
 
