@@ -16,7 +16,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill drill-system dashboard-picture test test-long test-all check bench bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
+.PHONY: demo drill drill-system dashboard-picture test test-long test-all check bench bench-costs bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -74,6 +74,10 @@ check: .venv .venv/dev
 # ARGS=--tls shows beside each row what TLS costs.
 bench: .venv
 	$(BIN)/python -m bench $(ARGS)
+
+# Each operation's most expensive request, again and again, on nodes of 1 GB beside a bystander.
+bench-costs: .venv
+	$(BIN)/python -m bench.costs $(ARGS)
 
 # Millions of transfers: rate, memory, disk, restarts, a node that lost its disk.
 bench-history: .venv
