@@ -23,8 +23,8 @@ from raftpay.drills.system.orders import FLOAT, SUPPLIER
 from raftpay.drills.system.receiver import Receiver, serving
 from raftpay.drills.system.rehearsal import Rehearsal, System
 from raftpay.drills.system.shop import Shop
-from raftpay.drills.system.sites import CLUSTER_ID, PATIENCE_S, TRANSCRIPT_NAME, Sites, wait_until
-from raftpay.drills.system.verdict import copy_refused, few_commands, taken_over
+from raftpay.drills.system.sites import CLUSTER_ID, PATIENCE_S, Sites, wait_until
+from raftpay.drills.system.verdict import copy_refused, few_commands, left_out, taken_over
 from raftpay.errors import LocalClusterError
 from raftpay.ops.new_cluster import IDENTITY_NAME
 
@@ -38,7 +38,7 @@ def drill_system(kinds: Sequence[str], seed: int, folder: Path, course: Course, 
     with serving(receiver) as url, closing(Sites(folder, webhook_url=url, secret=receiver.secret)) as sites:
         course.cluster_id, course.target = CLUSTER_ID, (folder / "backup").as_uri()
         token, system = sites.build(), System(sites, receiver, course)
-        # It begins at the end of the ledger.
+        # A new endpoint begins at the end of the ledger, so nobody may pay before.
         _wait_sending(sites)
         gateways = [sites.live.gateway_port, sites.other.gateway_port]
         for number, kind in enumerate(kinds, start=1):
@@ -52,8 +52,6 @@ def drill_system(kinds: Sequence[str], seed: int, folder: Path, course: Course, 
                     course.findings += [replace(one, claim=f"{number}. {kind}: {one.claim}") for one in now.findings]
             if not all(one.is_good for one in now.findings):
                 break
-    # Beside the report, where it outlasts the clusters.
-    shutil.move(folder / TRANSCRIPT_NAME, folder.parent)
 
 
 def _strike(kind: str, now: Rehearsal, dice: random.Random) -> None:
@@ -125,7 +123,8 @@ def _undo_mistake(now: Rehearsal, dice: random.Random) -> None:
     file.write_text(re.sub(r"\[standby\][^\[]*", "", file.read_text()))
     live.restore("--before", mistake)
     _open(now)
-    now.reconcile(disks, "--mistake", mistake, "--unaffected", FLOAT, "--unaffected", SUPPLIER)
+    omitted = now.reconcile(disks, "--mistake", mistake, "--unaffected", FLOAT, "--unaffected", SUPPLIER)
+    now.findings.append(left_out(mistake, omitted))
     _replace_orphan(now)
 
 

@@ -69,13 +69,15 @@ class Rehearsal:
 
     # --- after a loss
 
-    def reconcile(self, disks: Iterable[Path], *options: str) -> None:
-        """Bring back what the opened ledger lacks from the old disks, and admit writes."""
+    def reconcile(self, disks: Iterable[Path], *options: str) -> list[str]:
+        """Bring back what the opened ledger lacks from the old disks, and admit writes. Returns what stays out."""
         lost, live = self._count_loss(), self.sites.live
         done = live.run("reconcile", *(f"--old={disk}" for disk in disks), *options, "--apply", "--yes", "--json")
-        self.findings += reconciled(lost, set(json.loads(done.stdout)["brought_back"]), self._transfers())
+        listed = json.loads(done.stdout)
+        self.findings += reconciled(lost, set(listed["brought_back"]), self._transfers())
         # A caller may repeat any request, and must get its old answer.
         self._admit(self._told())
+        return [one["id"] for one in listed["omitted"]]
 
     def send_again(self, complete_until_ns: int) -> None:
         """No disk has what was lost: admit writes, and let the shop repeat what it was told after that time."""

@@ -30,7 +30,8 @@ from raftpay.recovery.backups import open_backups
 CLUSTER_ID: Final = "drill"
 # Generous, for a crowded machine. Only a drill that fails waits so long.
 PATIENCE_S: Final = 120.0
-TRANSCRIPT_NAME: Final = "commands.log"
+# Beside the report, where it outlasts the clusters.
+_TRANSCRIPT_NAME: Final = "commands.log"
 _NODES: Final = ("n1", "n2", "n3")
 _PORTS: Final = 2 * len(_NODES) + 2
 # Up to nine nodes share this machine.
@@ -93,7 +94,7 @@ class Site:
                 out, err = "", f"it had not ended after {PATIENCE_S:g} s\n"
             finally:
                 process.kill()
-        with open(self.root / TRANSCRIPT_NAME, "a", encoding="utf-8") as transcript:
+        with open(self.root.parent / _TRANSCRIPT_NAME, "a", encoding="utf-8") as transcript:
             typed = f"{time.strftime('%T', time.gmtime())} {self.name}$ raftpay {shlex.join(words)}"
             transcript.write(f"{typed}\n{out}{err}[exit code {process.returncode}]\n\n")
         if process.returncode not in codes:

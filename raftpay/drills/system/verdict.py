@@ -106,6 +106,10 @@ def reconciled(lost: Sequence[Line], listed: Collection[str], transfers: Sequenc
     ]
 
 
+def left_out(mistake: str, omitted: Collection[str]) -> Finding:
+    return finding("the mistake, and nothing else, is listed as left out", sorted({mistake} ^ {*omitted}), mistake)
+
+
 def copy_refused(tried: Iterable[CompletedProcess[str]]) -> Finding:
     """A command that failed for another reason has shown nothing."""
     wrong = [done.args[0] for done in tried if not done.returncode or "test copy" not in done.stderr]

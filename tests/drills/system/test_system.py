@@ -32,7 +32,8 @@ def test_the_system_survives_a_lost_site_and_a_test_copy(tmp_path):
 @pytest.mark.long
 def test_a_site_that_never_started_fails_the_checks(tmp_path, monkeypatch):
     monkeypatch.setitem(sites_module.wait_until.__kwdefaults__, "timeout_s", 0)
-    with closing(Sites(tmp_path, webhook_url="", secret="")) as sites:
+    (tmp_path / "clusters").mkdir()
+    with closing(Sites(tmp_path / "clusters", webhook_url="", secret="")) as sites:
         site = sites.other = sites.live
         site.start("relay", "missing.toml")
         site.init("--cluster=drill")

@@ -15,6 +15,7 @@ from raftpay.drills.system.verdict import (
     copy_refused,
     few_commands,
     lacking,
+    left_out,
     reconciled,
     taken_over,
 )
@@ -98,6 +99,10 @@ def test_reconcile_must_list_and_bring_back_every_loss_and_there_must_be_one():
     assert failed(reconciled(lost, {"post"}, RIGHT.transfers)) == ["every loss is listed"]
     assert failed(reconciled([], set(), RIGHT.transfers)) == ["every loss is listed"]
     assert "reconcile brings every loss back" in failed(reconciled(lost, {"post", "iso:1"}, [HOLD, POST]))
+
+
+def test_exactly_the_mistake_must_be_left_out():
+    assert [left_out("wire", omitted).is_good for omitted in (["wire"], [], ["wire", "post"])] == [True, False, False]
 
 
 def test_a_fifth_command_and_a_late_takeover_fail():
