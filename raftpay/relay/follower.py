@@ -83,9 +83,11 @@ class Follower:
 
     async def run(self) -> None:
         """Until it is cancelled. Then it waits for requests in flight, and leaves the lease to another relay."""
-        position = self.position
+        position, task = self.position, asyncio.current_task()
+        assert task is not None
         try:
-            while True:
+            # The library of NATS swallows a cancellation that comes while it closes a connection.
+            while not task.cancelling():
                 await self._step()
                 await position.save()
                 await asyncio.sleep(0 if position.is_due else SAVE_S)

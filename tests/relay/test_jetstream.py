@@ -31,18 +31,19 @@ def test_no_event_overtakes_one_that_the_stream_refuses(tmp_path):
             sender(tmp_path, bus.table("replicas = 3")) as to,
         ):
 
-            async def is_up():
+            async def try_sending(some):
                 with contextlib.suppress(DeliveryError):
-                    return await to.send(events[:1])
+                    await send_all(to, some)
+                    return True
 
-            await until(is_up)
+            await until(lambda: try_sending(events[:1]))
             config = (await bus.wait_stored(1)).config
             await client.jetstream().update_stream(config, max_msg_size=5000)
 
             assert (await to.send(events[1:100]), config.num_replicas) == (18, 3)
             await send_all(to, events[19:100])
             await to.send_test()
-            await send_all(to, events[90:])
+            await until(lambda: try_sending(events[90:]))
 
             stored = await bus.stored()
             assert sequences(stored) == [*range(1, 101), 0, *range(101, 201)]

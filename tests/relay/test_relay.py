@@ -16,7 +16,7 @@ from raftpay.relay.relay import relay
 from raftpay.times import timestamp_of
 from raftpay_cli.root import root
 from tests.node.cluster import run_scenario
-from tests.relay.neighbours import SECRETS, Receiver, pay, relaying, until
+from tests.relay.neighbours import SECRETS, Brokers, Receiver, pay, relaying, until
 
 HOOK = '[webhook.a]\nurl = "http://127.0.0.1:1/"\nsecret_file = "secret"\nafter = "start"\n'
 BUS = '[nats.a]\nurl = "nats://127.0.0.1:1"\nafter = "start"\n'
@@ -138,6 +138,27 @@ def test_a_reload_changes_the_secret_and_a_stop_waits_for_the_request_in_flight(
                 await until(lambda: shop.requests)
 
             assert (await wait_state(cluster, "slow", "absent"))["cursor"] == shop.taken[0]["cursor"]
+
+    run_scenario(scenario)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("turns", range(4))
+def test_a_stop_right_after_a_reload_ends_the_relay(cluster, tmp_path, end, turns):
+    async def scenario():
+        async with AsyncClient(cluster.addresses) as client, Brokers(tmp_path) as bus:
+            async with relaying(client, tmp_path, bus.table().replace("start", end)) as running:
+                await pay(client, f"reload-{turns}")
+                delivery = running.followers[0].delivery
+                await until(lambda: delivery.confirmed)
+                connection = delivery.sender._connection
+                running.reload()
+                while connection.client:  # noqa: ASYNC110 - to stop it while that closes
+                    await asyncio.sleep(0)
+                for _ in range(turns):
+                    await asyncio.sleep(0)
+
+            assert not running.followers[0].position.reply.record.is_held
 
     run_scenario(scenario)
 
