@@ -23,7 +23,7 @@ from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.notes import NoteKind, details
 from raftpay.ledger.packed import PackedPage, TransferColumns
 from raftpay.ledger.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
-from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, PendingStatus, TransferRecord
+from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import BalancedColumns, BalancedRow
 from raftpay.ledger.slices import Slices
@@ -154,11 +154,17 @@ class Changes:
 
     def page(
         self, at: Position, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
-    ) -> Slices[PackedPage]:
+    ) -> Slices[ChangePage]:
         """The events from this position on, all of one lineage. prefix: of the accounts to show.
 
         since: skip those before the first one of this time. While there is none, the page's cursor ends with it.
         """
+        return (yield from self.packed_page(at, limit=limit, lineages=lineages, prefix=prefix, since=since)).unpacked()
+
+    def packed_page(
+        self, at: Position, *, limit: int, lineages: Lineages, prefix: str, since: int
+    ) -> Slices[PackedPage]:
+        """The same, only to be sent: its `items` are not all its events."""
         lineage, end = lineages.after(sum(at))
         page = _Page(self, at, lineage=lineage, prefix=prefix)
         try:

@@ -358,7 +358,7 @@ def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
     """As `Client.changes` with "@time"."""
     at = at_once(ledger.changes.before(time))
     while not ledger.changes.is_end(at):
-        page = at_once(ledger.changes.page(at, limit=_ASKED_MAX, lineages=Lineages("0"), since=time)).unpacked()
+        page = at_once(ledger.changes.page(at, limit=_ASKED_MAX, lineages=Lineages("0"), since=time))
         after = try_position(page.cursor) or ledger.changes.extent
         assert time or len(page.items) == sum(after) - sum(at), "an event that is skipped here would be lost for good"
         yield from page.items

@@ -49,11 +49,9 @@ def changes_after(
     else:
         position = _position(ledger, asked.after, lineages)
     if position is not None:
-        page = yield from ledger.changes.page(
-            position, limit=asked.limit, lineages=lineages, prefix=prefix, since=since
-        )
-        page = replace(page, losses=losses, is_copy=epoch.is_copy)
-        return page if isinstance(asked, PackedAfter) else page.unpacked()
+        make = ledger.changes.packed_page if isinstance(asked, PackedAfter) else ledger.changes.page
+        page = yield from make(position, limit=asked.limit, lineages=lineages, prefix=prefix, since=since)
+        return replace(page, losses=losses, is_copy=epoch.is_copy)
     if after == "end":
         raise Rejected(
             "the end of the events is not known while a node has an older release: upgrade all nodes, then wait ten "

@@ -101,6 +101,6 @@ def _all_of(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
     after, is_end = "start", False
     while not is_end:
         at = try_position(after) or ledger.changes.start
-        page = at_once(ledger.changes.page(at, limit=QUERY_LIMIT_MAX, lineages=lineages)).unpacked()
+        page = at_once(ledger.changes.page(at, limit=QUERY_LIMIT_MAX, lineages=lineages))
         yield from page.items
         after, is_end = page.cursor, page.is_end
