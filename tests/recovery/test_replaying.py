@@ -99,7 +99,7 @@ def applied(old, new, *, keeps_going=False, **choices):
 
 def cut_history(seed):
     """The old ledger, the new one with its first commands, and all ids that were sent."""
-    dice, maker = Random(seed), CommandMaker(has_long_batches=False)
+    dice, maker = Random(seed), CommandMaker(has_long_batches=seed % 4 == 2)
     old, new, cut, command = Ledger(sizes=SIZES), Live(dice), dice.randrange(60), maker.first_command()
     for number in range(60):
         named = (by_somebody(one, dice) if isinstance(one, Operate) else one for one in command.requests)
