@@ -208,8 +208,8 @@ def test_a_wrong_command_line_would_be_noticed(line: str) -> None:
 def test_the_toml_of_a_page_is_part_of_a_valid_cluster_file(page: Path) -> None:
     for block in blocks(page, "toml"):
         shown = tomllib.loads(block)
-        if "webhook" in shown:
-            assert endpoints.parse(block, page).nats
+        if shown.keys() & {"webhook", "nats"}:
+            assert endpoints.parse(block, page).by_name
             continue
         nodes = shown.pop("nodes", {})
         zone = shown.get("cluster", {}).get("leader_zone", "here")

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from raftpay import Account, AsyncClient
+from raftpay import Account, AsyncClient, Transfer
 from raftpay.errors import ConfigError, CursorLost, Rejected
 from raftpay.operations import OfRelay, Operations, RelayAct, Role
 from raftpay.operations.relays import RelayProgress, RelayReport
@@ -16,7 +16,7 @@ from tests.node import test_access
 from tests.node.cluster import STEADY, backup_to, run_scenario
 from tests.node.conftest import make_config, run_cluster  # noqa: F401
 from tests.node.test_epochs import restored, running
-from tests.node.test_limited import with_shop
+from tests.node.test_limited import TILL, with_shop
 from tests.relay.neighbours import Receiver, configured, ids_of, pay, relaying, until
 
 
@@ -107,6 +107,25 @@ def test_only_its_own_token_moves_a_position_and_only_with_the_lease(tmp_path, m
                 assert await report(own, "one", "start", name="webhook.more") is None
                 await ledger.admin.remove_access("x")
                 assert [one.owner for one in await listed(ledger)] == ["relay"]
+
+    run_scenario(scenario)
+
+
+def test_a_limited_token_and_the_filter_leave_events_out(tmp_path):
+    async def scenario():
+        async with with_shop(tmp_path) as ledger, Receiver() as every, Receiver() as some, Receiver() as own:
+            text = every.table() + some.table("internal = false", name="some")
+            async with (
+                await reader(ledger, "shop", accounts="shop:") as limited,
+                relaying(limited, tmp_path / "own", own.table()),
+                relaying(ledger.admin, tmp_path / "all", text),
+            ):
+                await pay(ledger.admin, "foreign")
+                await ledger.admin.create_transfer(Transfer("last", "a", TILL, 1))
+                await until(lambda: all("last" in one.ids for one in (every, some, own)))
+
+            assert every.taken != some.taken == [event for event in every.taken if not event.get("is_internal")]
+            assert own.ids == ["funds", "last"]
 
     run_scenario(scenario)
 

@@ -1,4 +1,4 @@
-"""The drill's receiver of webhooks. It keeps balances by the rule of docs/guides/relay.md, and by nothing else."""
+"""The drill's receiver of webhooks. It keeps balances by the rule of docs/guides/receivers.md alone."""
 
 import base64
 import hmac
