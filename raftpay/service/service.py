@@ -154,7 +154,8 @@ class Service:
     def _status(self, call: Call, _: Request) -> None:
         status = self.overview.status(self.group_commit.refusal)
         if current(call.caller, self._ledger.access).accounts:
-            status = replace(status, relays=[one for one in status.relays if one.owner == call.caller.name])
+            relays = [one for one in status.relays if one.owner == call.caller.name]
+            status = replace(status, relays=relays, expiring_clients=[])
         call.answer(status)
 
     def _log_in(self, call: Call, asked: operations.Token) -> None:

@@ -12,7 +12,7 @@ from raftpay.health import signs
 from raftpay.health.judge import judge
 from raftpay.health.observed import Observed
 from raftpay.ledger import Account
-from raftpay.operations import OfRelay, Operations
+from raftpay.operations import OfRelay, Operations, Role
 from raftpay.operations.relays import RelayProgress, RelayReport
 from raftpay.ops import certificates
 from raftpay.recovery import following, inheriting, keeping, lanes, succession
@@ -105,6 +105,11 @@ def test_a_standby_with_its_own_cas_and_an_old_certificate_are_reported_until_re
                 async with AsyncClient(first.config.client_addresses, certificate=tls / "client-ann.crt") as client:
                     for address in first.config.client_addresses:
                         await client.status(address=address)
+                    token = await client.add_access(f"shop{days}", Role.PAYER, accounts="shop:")
+                async with AsyncClient(
+                    first.config.client_addresses, certificate=tls / "nodes-ca.crt", token=token
+                ) as shop:
+                    assert (await shop.status()).expiring_clients == []
                 for one in await comes_to(first, *conditions):
                     assert one.evidence == "That of ann expires in 5 d."
 
