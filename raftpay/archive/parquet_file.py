@@ -9,7 +9,7 @@ The format: https://parquet.apache.org/docs/file-format/ (numbers in comments ar
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final
 
 import numpy as np
@@ -94,11 +94,15 @@ class _TextColumn:
     type, meaning = _TEXT
 
     def __init__(self, texts: Sequence[str]) -> None:
-        self._texts, self._utf8 = texts, utf8_of(texts)
-        self._starts = np.append(0, ends_of(texts)) if self._utf8 else None
+        self._texts = texts
+        self._starts = np.append(0, ends_of(texts))
+
+    @cached_property
+    def _utf8(self) -> bytes:
+        return utf8_of(self._texts)
 
     def page(self, rows: slice) -> _Page:
-        if self._starts is None:
+        if not self._starts[-1]:
             return _page_of_one_text(b"", rows.stop - rows.start)
         least, greatest = extremes_of(self._texts, rows)
         if least == greatest:
@@ -111,9 +115,20 @@ class _TextColumn:
 def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:
     cells = _packed(lengths) + utf8
     data = zstd.compress(cells, _ZSTD_LEVEL)
-    assert zstd.decompress(data) == cells, "compressed texts differ from those given: this machine's memory fails"
+    assert _unpacks_to(data, cells), "compressed texts differ from those given: this machine's memory fails"
     head = _page_head(_TextColumn.encoding, len(lengths), len(cells), len(data))
     return _Page(head + data, len(lengths), len(head) + len(cells), *extremes)
+
+
+def _unpacks_to(data: bytes, cells: bytes) -> bool:
+    """In pieces, because a page of metadata may have 100 MB."""
+    reader, at = zstd.ZstdDecompressor(), 0
+    while not reader.eof:
+        piece = reader.decompress(b"" if at else data, 1 << 20)
+        if not (piece or reader.eof) or not cells.startswith(piece, at):
+            return False
+        at += len(piece)
+    return at == len(cells)
 
 
 @lru_cache(maxsize=8)

@@ -74,6 +74,7 @@ class Machine:
     epoch: of the books. While they are closed, commands are not carried out.
     on_applied: each is called after each command. on_loaded: called when a loaded state has taken over.
     on_job: called with a job of `prepare`. If it runs the job, nothing may be prepared until that is done.
+    must_wait: asked before an entry is prepared. If it says True, it has paused applying.
     on_sample: called after the first command in each second of the ledger's time, and so after the same entries on all
         nodes, with the entry's index, a digest of part of the ledger, and how many such digests cover all of it.
     """
@@ -84,6 +85,7 @@ class Machine:
         self.on_applied: list[Callable[[], None]] = []
         self.on_loaded: Callable[[], None] = lambda: None
         self.on_job: Callable[[Job], None] = lambda job: None
+        self.must_wait: Callable[[], bool] = lambda: False
         self.on_sample: Callable[[int, int, int], None] | None = None
         # The latest samples, by the index of their entries; in a standby that of the log that it follows.
         self.samples: deque[tuple[int, int]] = deque(maxlen=_SAMPLES_MAX)
@@ -97,6 +99,8 @@ class Machine:
         Raises like `apply`.
         """
         if self._next is None or self._next[0] != index:
+            if self.must_wait():
+                return False
             _, carried_out = advance(self.epoch, payload)
             if carried_out is None:
                 return True

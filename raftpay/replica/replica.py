@@ -132,6 +132,7 @@ class Replica:
         self.sealing = Sealing(self.ledger, self.archive, self.background, loop.time)
         self.machine.on_applied.append(self.sealing.look)
         self.ledger.on_progress = raft.keep_alive
+        self.machine.must_wait = lambda: self.sealing.try_pause(raft.pause_applying)
         self.machine.on_loaded = self.sealing.tend_index
         self.jobs = Jobs(self._parts.steps(loop))
         self.machine.on_job = lambda job: self.jobs.run(job, raft.pause_applying())

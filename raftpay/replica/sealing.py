@@ -24,6 +24,8 @@ _UNSEALED_MAX: Final = 1.4
 _DISTANCE_S_PER_SEGMENT: Final = 0.25
 # So payments go on even if sealing hangs, and an even 27,000 a second are not slowed down.
 _DISTANCE_S_MAX: Final = 0.15
+# More than a leader lets pile up (service/pacing.py).
+_METADATA_BYTES_MAX: Final = 116 << 20
 
 
 class Sealing:
@@ -39,6 +41,7 @@ class Sealing:
         self._retry_at_s = 0.0
         self.on_behind: Callable[[float], None] = lambda seconds: None
         self.on_dropped: Callable[[], None] = lambda: None
+        self._resume: Callable[[], None] | None = None
         # As of the last block: how much was unsealed, and when more could come.
         self._unsealed = self._block_s = 0.0
 
@@ -54,6 +57,15 @@ class Sealing:
         outcome = "sealed" if segment.number >= self._archive.segments else "already sealed, and identical"
         self._is_busy = True
         self._background.run(self._steps(segment), lambda error: self._done(segment, outcome, error))
+
+    def try_pause(self, pause: Callable[[], Callable[[], None]]) -> bool:
+        """Stop applying until this segment is sealed, if the next entries might not fit into memory. That happens to a
+        node that seals more slowly than its leader, or catches up. pause: returns what resumes.
+        """
+        if self._is_busy and self._ledger.unsealed_metadata_bytes > _METADATA_BYTES_MAX:
+            self._resume = pause()
+            return True
+        return False
 
     def _brake(self) -> None:
         before, self._unsealed = self._unsealed, self._ledger.segments_in_memory
@@ -75,6 +87,9 @@ class Sealing:
 
     def _done(self, segment: Segment, outcome: str, error: StorageError | None) -> None:
         self._is_busy = False
+        resume, self._resume = self._resume, None
+        if resume is not None:
+            resume()
         if isinstance(error, DiskFullError):
             self._retry_at_s = self._clock() + _RETRY_S
             log_line(logger, logging.WARNING, "no disk space to seal history, will retry", error=str(error))

@@ -1,6 +1,8 @@
 """A caller gains nothing by opening more connections, and waits for what its requests cost."""
 
+import threading
 import time
+from functools import partial
 
 import pytest
 from msgspec.msgpack import encode
@@ -200,5 +202,28 @@ def test_an_update_that_is_too_long_is_rejected_and_not_in_doubt(run_cluster):
                 with pytest.raises(Rejected) as caught:
                     await client.update_account("alice", {"k": "v" * size})
                 assert caught.value.code == "limit"
+
+    run_scenario(scenario)
+
+
+def test_a_follower_that_seals_slowly_stops_applying_and_then_catches_up(run_cluster, monkeypatch):
+    monkeypatch.setattr("raftpay.replica.sealing._METADATA_BYTES_MAX", 3 * MIB)
+
+    async def scenario():
+        async with run_cluster(STEADY, start=False) as cluster:
+            await cluster.start(sizes=WindowSizes(block_entries=20, segment_entries=100))
+            client, slow = await cluster.client(await cluster.leader()), (await cluster.followers())[0]
+            await client.create_accounts("alice", "bob")
+            may_seal = threading.Event()
+            slow.replica.background.run(iter(partial(may_seal.wait, 60), True), lambda _: None)
+
+            for number in range(4):
+                await client.call("create_transactions", [Transaction(f"t{number}", [LEG] * 256, [], MOST)])
+            await until(lambda: slow.replica.sealing._resume)
+            applied = slow.replica.ledger.transfer_count
+            may_seal.set()
+
+            assert applied == 2 * 256
+            await until(lambda: slow.replica.ledger.transfer_count == 4 * 256)
 
     run_scenario(scenario)
