@@ -52,9 +52,9 @@ class Authority:
         """Why only local reads are answered; "" if all are. has_asked_leader: the read has passed its barrier."""
         if self._is_closed() or self._is_standby():
             return _ELSEWHERE
-        if self._raft.role == "leader":
-            return _FENCED if self._is_fenced() else ""
-        return _FENCED if has_asked_leader and self._raft.reads.was_fenced else ""
+        is_fenced = self._is_fenced() if self._raft.role == "leader" else self._raft.reads.was_fenced
+        # A lease that is only late may be back by the end of the barrier.
+        return _FENCED if has_asked_leader and is_fenced else ""
 
     def _is_closed(self) -> bool:
         return self._machine.epoch.heir != 0 or (self._fence is not None and self._fence.is_over)

@@ -106,7 +106,7 @@ def test_restored_books_are_closed_until_somebody_opens_them(
             code, message = await client.refusal_of(client.send_transfers(Transfer("t2", "alice", "bob", 1)))
             assert (code, "Nothing was written" in message) == ("restored", True)
             code, message = await client.refusal("list_accounts", {"cursor": cursor})
-            assert (code, "belongs to another timeline" in message) == ("invalid", True)
+            assert (code, "belongs to another lineage" in message) == ("invalid", True)
             await client.call("greet", lineage)
             assert (await client.result(client.send_transfers(Transfer("t2", "alice", "bob", 1))))[1] == b"\0"
             page = await client.call("account_transfers", {"account_id": "alice", "limit": 1})
