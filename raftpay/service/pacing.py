@@ -25,10 +25,11 @@ _USUAL_S: Final = 0.1
 _REST_S_MAX: Final = 1.0
 # A caller counts as writing for so long.
 _RECENT_S: Final = 2.0
-# Rule 3 applies from so many KiB on. A node then needs this reserve, and so many times the metadata.
+# Rule 3 applies from so many KiB on. A node then needs this reserve, and so many times the metadata: a follower may
+# still be sealing the request before.
 _MUCH_KIB: Final = 64
 _RESERVE_BYTES: Final = 128 * MIB
-_COPIES: Final = 6
+_COPIES: Final = 8
 
 
 class Pacing:
