@@ -10,7 +10,7 @@ import resource
 import sys
 import time
 from collections import Counter
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, wait
 from contextlib import suppress
 from multiprocessing import get_context
 from pathlib import Path
@@ -26,11 +26,10 @@ _CAP_BYTES: Final = 1 << 30
 _PAYMENTS_S: Final = 100
 
 
-def _stand_by(addresses: list[str], certificate: Path, token: str, seconds: float) -> list[float]:
-    """How long each payment took, ascending; infinity if it failed."""
+def _stand_by(addresses: list[str], certificate: Path, token: str, stop: Path) -> list[float]:
+    """How long each payment took, ascending; infinity if it failed. stop: a file that appears at the end."""
 
     async def pay(client: AsyncClient, due_s: float) -> float:
-        await asyncio.sleep(due_s - time.monotonic())
         with suppress(ClientError):
             if await client.create_transfer(Transfer(new_id(), "other:a", "other:b", 1)):
                 return time.monotonic() - due_s
@@ -39,8 +38,13 @@ def _stand_by(addresses: list[str], certificate: Path, token: str, seconds: floa
     async def run() -> list[float]:
         async with AsyncClient(addresses, certificate=certificate, token=token) as client:
             await client.lookup_accounts([])
-            dues = [time.monotonic() + number / _PAYMENTS_S for number in range(int(seconds * _PAYMENTS_S))]
-            return sorted(await asyncio.gather(*(pay(client, due_s) for due_s in dues)))
+            due_s, payments = time.monotonic(), []
+            while not stop.exists():
+                payments.append(asyncio.create_task(pay(client, due_s)))
+                due_s += 1 / _PAYMENTS_S
+                await asyncio.sleep(due_s - time.monotonic())
+            stop.unlink()
+            return sorted(await asyncio.gather(*payments))
 
     return asyncio.run(run())
 
@@ -73,17 +77,23 @@ def main() -> int:
             take_peak_mb(pid)
         with Client(cluster.addresses, certificate=certificate) as admin:
             bystander = cluster.addresses, certificate, admin.add_access("bystander", Role.PAYER)
-        apart.submit(_stand_by, *bystander, 0.1).result()
+        (stop := Path(folder) / "stop").touch()
+        apart.submit(_stand_by, *bystander, stop).result()
         print("| request | p99, ms | to bulk | failed | elections | peak, MB | outcomes |\n" + "| --- " * 7 + "|")
         bulk_s, is_good = 0.0, True
         for case in [BULK, *(case for case in CASES if any(part in case.name for part in arguments.only))]:
             term = cluster.wait_answer(leader := cluster.wait_leader()).term
-            paying = apart.submit(_stand_by, *bystander, arguments.seconds)
+            paying = apart.submit(_stand_by, *bystander, stop)
             sending = case, cluster.address(leader), certificate, shop, time.monotonic() + arguments.seconds
             senders = [threads.submit(_repeat, *sending) for _ in range(arguments.connections)]
-            took, outcomes = paying.result(), sum((one.result() for one in senders), Counter[str]())
+            try:
+                wait(senders)
+            finally:
+                stop.touch()
+            took = paying.result()
             if dead := cluster.died():
                 sys.exit(f"{case.name}: {cluster.describe_death(dead[0])}")
+            outcomes = sum((one.result() for one in senders), Counter[str]())
             p99_s, failed = took[len(took) * 99 // 100], took.count(float("inf"))
             bulk_s, elections = bulk_s or p99_s, cluster.wait_answer(cluster.wait_leader()).term - term
             is_good &= not failed and not elections
