@@ -39,14 +39,15 @@ def _stand_by(addresses: list[str], certificate: Path, token: str, stop: Path) -
         async with AsyncClient(addresses, certificate=certificate, token=token) as client:
             await client.lookup_accounts([])
             due_s, payments = time.monotonic(), []
-            while not stop.exists():
+            while not stop.exists():  # noqa: ASYNC240  takes microseconds
                 payments.append(asyncio.create_task(pay(client, due_s)))
                 due_s += 1 / _PAYMENTS_S
                 await asyncio.sleep(due_s - time.monotonic())
-            stop.unlink()
             return sorted(await asyncio.gather(*payments))
 
-    return asyncio.run(run())
+    took = asyncio.run(run())
+    stop.unlink()
+    return took
 
 
 def _repeat(case: Case, address: str, certificate: Path, token: str, end_s: float) -> Counter[str]:

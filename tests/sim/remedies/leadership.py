@@ -33,10 +33,13 @@ def refuse_proposals(applier: Applier) -> None:
         done(None, NotLeaderError(None))
 
 
-def join_round(reads: LinearizableReads, call: Call, steps: Iterator[None], ahead: object = None) -> None:
+def join_round(
+    reads: LinearizableReads, call: Call, steps: Iterator[None], ahead: object = None, *, is_heavy: bool = False
+) -> None:
     if reads._has_room(call):
-        (reads._waiting if reads._round is None else reads._served).append((call, steps))
+        (reads._waiting if reads._round is None else reads._served).append((call, steps, is_heavy))
         if reads._round is None:
+            reads._due.count_in(call, 1)
             reads._start_round()
 
 
