@@ -63,7 +63,7 @@ def test_one_of_two_relays_sends_and_a_namesake_in_another_file_goes_on(tmp_path
             first = relaying(client, tmp_path / "first", shop.table())
             async with first, relaying(client, tmp_path / "other", other.table()):
                 await until(lambda: shop.taken)
-                shutil.copytree(tmp_path / "first", tmp_path / "second", ignore=shutil.ignore_patterns("*.new"))
+                shutil.copytree(tmp_path / "first", tmp_path / "second", ignore=shutil.ignore_patterns(".*"))
                 second = Relay(client, configured(tmp_path / "second", shop.table()), tmp_path / "second")
                 task = asyncio.create_task(second.run())
                 await until(lambda: second.followers and second.followers[0].position.reply.record)
