@@ -25,14 +25,14 @@ from raftpay.drills.bench.record import Record
 from raftpay.drills.load import run_load
 from raftpay.ledger import Account, Transfer
 from raftpay.ledger.logged import read_command
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX
-from raftpay.ledger.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.raft.entries import REGULAR
 from raftpay.recovery.backups import Backups, SavedState
 from raftpay.recovery.restoring import restore
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.recovery.taking import put_snapshot
 from raftpay.replica.machine import Machine
 from raftpay.service.requests import build_command, check_create_transfers

@@ -24,8 +24,8 @@ from bench.memory_limit import in_page_cache, leave_page_cache, limited
 from raftpay import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery
 from raftpay.drills.bench.books import CURRENCY, account_id
 from raftpay.drills.load import run_load
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX
-from raftpay.ledger.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.ops.check import check_books
 from raftpay.ops.rebuild import put_aside

@@ -24,7 +24,7 @@ with Client(sys.argv[1:], deadline_s=60) as client:
 """
 SEALED = """
 from raftpay.archive.columns import TRANSFERS, Columns
-from raftpay.archive.parquet import ColumnStore
+from raftpay.archive.parquet.parquet import ColumnStore
 import numpy
 numbers = {name: numpy.ones(1, kind) for name, kind in TRANSFERS.numbers.items()}
 store, row = ColumnStore(), Columns(TRANSFERS, 0, {name: ["x"] for name in TRANSFERS.texts}, numbers)

@@ -13,7 +13,7 @@ from rich.table import Table
 from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.config import name_complaint
 from raftpay.errors import ConfigError, NotCommitted, Rejected
-from raftpay.ledger.forms import is_id
+from raftpay.ledger.rules.forms import is_id
 from raftpay.ledger.types import Right
 from raftpay.operations import AccessInfo, Role
 from raftpay.storage.owners import inherit_owner

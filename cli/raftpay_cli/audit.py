@@ -7,7 +7,7 @@ import msgspec
 from rich.table import Table
 
 from raftpay.ledger import ACTS, AccountQuery, TransferRecord
-from raftpay.ledger.changes import RecordedAct
+from raftpay.ledger.query.changes import RecordedAct
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import collect, open_client

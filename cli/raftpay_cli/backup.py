@@ -12,7 +12,7 @@ from rich.table import Table
 
 from raftpay.config import DAYS, DAYS_FORM, MIB
 from raftpay.errors import ConfigError, DiskFullError, Rejected, StorageError
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ops.backups import back_up
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import Backups, History, SavedState, open_backups, open_to_write

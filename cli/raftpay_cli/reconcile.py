@@ -15,18 +15,18 @@ from rich.table import Table
 
 from raftpay.client import Client
 from raftpay.errors import ConfigError
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import SETTINGS_VERSION, TIME_MAX
-from raftpay.ledger.window import WindowSizes
 from raftpay.money.units import units_in
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
-from raftpay.recovery.comparing import Books, Fate
 from raftpay.recovery.missing import Choices, lost_refusals
 from raftpay.recovery.rebuilding import Rebuilt, rebuilt
-from raftpay.recovery.reconciling import LostFiles, Summary
-from raftpay.recovery.reconciling import reconcile as compare
+from raftpay.recovery.reconcile.comparing import Books, Fate
+from raftpay.recovery.reconcile.reconciling import LostFiles, Summary
+from raftpay.recovery.reconcile.reconciling import reconcile as compare
+from raftpay.recovery.reconcile.undoing import Undoing
 from raftpay.recovery.survivors import survey, surviving_books
-from raftpay.recovery.undoing import Undoing
 from raftpay.replica.failed_entries import events_in
 from raftpay.storage.restore_point import read_restore_point
 from raftpay_cli.amounts import show, use_units

@@ -12,7 +12,7 @@ from raftpay.client import Client
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.recovery.missing import Choices, Item, all_missing
 from raftpay.recovery.rebuilding import Rebuilt
-from raftpay.recovery.replaying import Plan, bring_back, summed_up
+from raftpay.recovery.reconcile.replaying import Plan, bring_back, summed_up
 from raftpay_cli.amounts import show
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, is_wanted, say, table

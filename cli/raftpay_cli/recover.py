@@ -13,7 +13,7 @@ from rich.table import Table
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, Rejected
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.recovery.planning import BackupCheck, Plan, Reach, carry_out, check_backup, make_plan, obstacles, read_plan
 from raftpay_cli.amounts import show, use_units
 from raftpay_cli.backup import identity_option

@@ -11,7 +11,7 @@ import msgspec
 from raftpay.config import ClusterConfig, parse, render_local
 from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger import Ledger
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.ops.probe import ask_all, is_listening
 from raftpay.recovery.backups import Backups, History, open_backups

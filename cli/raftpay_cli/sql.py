@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 from rich.table import Table
 
-from raftpay.archive.sql import Answer, ask
+from raftpay.archive.sql.sql import Answer, ask
 from raftpay.client.live import doubt_of
 from raftpay.errors import QueryError
 from raftpay.operations import NodeStatus

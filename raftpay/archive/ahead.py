@@ -11,10 +11,10 @@ from typing import Final
 
 from raftpay.archive.chain import Manifest, file_name, lookup_name
 from raftpay.archive.files import publish, state_file
-from raftpay.archive.keys import Hasher
-from raftpay.archive.lookup import encode_lookup
-from raftpay.archive.run_writing import of_segment, publish_run
-from raftpay.archive.runs import run_name
+from raftpay.archive.index.keys import Hasher
+from raftpay.archive.index.lookup import encode_lookup
+from raftpay.archive.index.run_writing import of_segment, publish_run
+from raftpay.archive.index.runs import run_name
 from raftpay.archive.shelf import Shelf
 from raftpay.storage.disk import Disk, RealDisk
 from raftpay.storage.files import finish

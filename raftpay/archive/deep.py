@@ -26,8 +26,8 @@ from raftpay.archive.columns import (
     genesis,
     replay,
 )
-from raftpay.archive.keys import Fingerprints, Hasher, Kind, Packed
-from raftpay.archive.parquet import Store
+from raftpay.archive.index.keys import Fingerprints, Hasher, Kind, Packed
+from raftpay.archive.parquet.parquet import Store
 from raftpay.archive.shelf import Shelf
 from raftpay.errors import CorruptionError
 from raftpay.ledger.metadata import pairs_of, text_of

@@ -11,8 +11,8 @@ from typing import Final
 from raftpay.archive.ahead import Ahead
 from raftpay.archive.archive import Archive
 from raftpay.archive.chain import DERIVED_FOLDER
-from raftpay.archive.keys import Hasher
-from raftpay.archive.parquet import ColumnStore
+from raftpay.archive.index.keys import Hasher
+from raftpay.archive.parquet.parquet import ColumnStore
 from raftpay.archive.shelf import Shelf
 from raftpay.errors import DiskFullError
 from raftpay.storage.disk import RealDisk

@@ -6,7 +6,7 @@ in each page. The work comes in steps, for a thread off the event loop.
 
 import hashlib
 
-from raftpay.archive.pages import check_pages
+from raftpay.archive.index.pages import check_pages
 from raftpay.errors import CorruptionError
 from raftpay.storage.background import STEP_BYTES, Steps
 from raftpay.storage.snapshots import OpenFile

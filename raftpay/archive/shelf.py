@@ -12,8 +12,8 @@ from typing import Final
 from raftpay.archive.chain import FOLDER, Manifest, file_name, lookup_name, lookup_of, read_about, segments_in
 from raftpay.archive.columns import TRANSFERS, Columns, SegmentColumns, genesis, moves_of, tables_of
 from raftpay.archive.files import try_open_derived
-from raftpay.archive.lookup import LookupHeader, read_header
-from raftpay.archive.parquet import Rows, Store
+from raftpay.archive.index.lookup import LookupHeader, read_header
+from raftpay.archive.parquet.parquet import Rows, Store
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import Disk
 from raftpay.storage.files import read_whole

@@ -15,7 +15,7 @@ from typing import Final
 import numpy as np
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.keys import Kind, Packed
+from raftpay.archive.index.keys import Kind, Packed
 from raftpay.ledger.sealed import Targeting
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import TARGETED

@@ -7,7 +7,7 @@ from pathlib import Path
 from raftpay.drills.payers import Payers
 from raftpay.drills.recovering import account_for, lose, recovered
 from raftpay.drills.report import Course
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.recovery.planning import carry_out, make_plan
 

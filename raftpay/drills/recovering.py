@@ -16,7 +16,7 @@ from raftpay.drills.payers import Payers
 from raftpay.drills.report import Course, payments
 from raftpay.errors import NotCommitted
 from raftpay.ledger import CreateTransferResult
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.operations import Operations, Question

@@ -16,7 +16,7 @@ from raftpay.drills.payers import Payers
 from raftpay.drills.recovering import account_for, fill, lose, recovered, wait_backed_up
 from raftpay.drills.report import Course, Payments
 from raftpay.ledger import TransferQuery
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.operations import DigestAt, OfTransfers, Operations, Question, Request
 from raftpay.ops.probe import ask_patiently

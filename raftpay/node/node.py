@@ -17,7 +17,7 @@ from raftpay.config import KIB, MIB, ClusterConfig
 from raftpay.errors import ConfigError
 from raftpay.fronts.rpc import ClientFront
 from raftpay.fronts.rpc_calls import Begin
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.log import log_line
 from raftpay.node.sampler import Sampler
 from raftpay.raft import RaftOptions, SnapshotOptions
@@ -34,10 +34,10 @@ from raftpay.wire.tls import NodeTls
 
 # Imported only where they are configured: their libraries take time and memory.
 if TYPE_CHECKING:
-    from raftpay.recovery.following import Following
-    from raftpay.recovery.inheriting import Inheriting
-    from raftpay.recovery.shipping import Shipping
-    from raftpay.recovery.succession import Fence
+    from raftpay.recovery.live.following import Following
+    from raftpay.recovery.live.inheriting import Inheriting
+    from raftpay.recovery.live.shipping import Shipping
+    from raftpay.recovery.live.succession import Fence
 
 logger = logging.getLogger("raftpay.node")
 
@@ -75,13 +75,18 @@ class Node:
         # Only a real node has one.
         self.sampler: Sampler | None = None
         if config.backup is not None:
-            from raftpay.recovery import inheriting, shipping, succession, target  # noqa: PLC0415
+            from raftpay.recovery.live import (
+                inheriting,
+                shipping,
+                succession,
+                target,
+            )
 
             place = target.Target(replica, config.cluster_id, config.backup, parts.outside)
             self.shipping, self.inheriting = shipping.Shipping(place, name), inheriting.Inheriting(place)
             self.fence = succession.Fence(place, self.shipping)
         if config.standby is not None:
-            from raftpay.recovery import following  # noqa: PLC0415
+            from raftpay.recovery.live import following  # noqa: PLC0415
 
             self.following = following.Following(replica, config.cluster_id, config.standby, parts.outside)
         protection = Protection(self.shipping, self.fence, self.inheriting, self.following)

@@ -7,11 +7,11 @@ from typing import Final
 
 from raftpay.archive.chain import FOLDER, Manifest, segments_in
 from raftpay.archive.columns import SegmentColumns
-from raftpay.archive.parquet import ColumnStore
+from raftpay.archive.parquet.parquet import ColumnStore
 from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql import DAMAGE_ADVICE
+from raftpay.archive.sql.sql import DAMAGE_ADVICE
 from raftpay.errors import ConfigError, CorruptionError, DataDirectoryError
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ops.members import ClusterView
 from raftpay.replica.replay import last_entry, replay
 from raftpay.storage.directory import read_identity

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from raftpay.archive.deep import Finding, check_archive, knows_nothing, no_rows
-from raftpay.archive.parquet import ColumnStore, Store
+from raftpay.archive.parquet.parquet import ColumnStore, Store
 from raftpay.errors import StorageError
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.replay import Replay, last_entry, replay
 from raftpay.storage.directory import held_unused, read_identity
 from raftpay.storage.disk import RealDisk

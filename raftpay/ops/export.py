@@ -22,7 +22,7 @@ import msgspec
 from msgspec import Struct
 
 from raftpay.archive.columns import ACCOUNTS, SegmentColumns
-from raftpay.archive.export_tables import (
+from raftpay.archive.sql.export_tables import (
     EXPORTED_TABLES,
     Layout,
     day_files,
@@ -35,7 +35,7 @@ from raftpay.errors import ConfigError, CorruptionError, FormatVersionError, Rej
 from raftpay.ledger.types import TIME_MAX
 from raftpay.ops.export_sources import Source
 from raftpay.recovery.blocks import listed
-from raftpay.recovery.store import FolderStore, Store, check_put_new, left_over, open_store
+from raftpay.recovery.stores.store import FolderStore, Store, check_put_new, left_over, open_store
 from raftpay.times import utc_text
 
 FORMAT_VERSION: Final = 2

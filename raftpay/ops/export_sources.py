@@ -7,10 +7,10 @@ from typing import Final
 
 from raftpay.archive.columns import SegmentColumns, segment_of
 from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql import DAMAGE_ADVICE
+from raftpay.archive.sql.sql import DAMAGE_ADVICE
 from raftpay.client.live import doubt_of, not_live
 from raftpay.errors import CorruptionError, StorageError
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.operations import NodeStatus
 from raftpay.raft.members import founding_id
 from raftpay.recovery.backups import Backups, History

@@ -32,7 +32,7 @@ from raftpay.recovery.heirs import line_of
 from raftpay.recovery.keys import SIGNATURE_BYTES, Keys
 from raftpay.recovery.objects import Objects
 from raftpay.recovery.outside import REAL, Outside
-from raftpay.recovery.store import Store, check_put_new
+from raftpay.recovery.stores.store import Store, check_put_new
 from raftpay.recovery.threads import side_by_side
 from raftpay.recovery.timelines import DAMAGED_HEIR, FORMAT_VERSION, STATES, current, states_prefix
 from raftpay.recovery.timelines import History as History

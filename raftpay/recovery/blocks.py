@@ -16,7 +16,7 @@ from itertools import chain, islice
 from typing import Final
 
 from raftpay.raft.entries import REGULAR
-from raftpay.recovery.store import Store
+from raftpay.recovery.stores.store import Store
 from raftpay.storage.journal import Entry, Journal
 
 # The link of a log whose last command is not at hand.

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftpay.recovery.backups import Backups, History, snapshot_index, snapshots_folder
 from raftpay.recovery.blocks import continuing
-from raftpay.recovery.store import left_over
+from raftpay.recovery.stores.store import left_over
 from raftpay.recovery.threads import side_by_side
 from raftpay.recovery.timelines import STATES, current
 

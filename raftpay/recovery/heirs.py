@@ -9,7 +9,7 @@ from typing import Final
 from zlib import crc32
 
 from raftpay.errors import CorruptionError, StorageError
-from raftpay.recovery.store import Store
+from raftpay.recovery.stores.store import Store
 
 _HEIR: Final = "heir"
 _LEASE: Final = re.compile(r"lease-([0-9]+(\.[0-9]+)?)")

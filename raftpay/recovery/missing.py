@@ -43,16 +43,16 @@ from raftpay.ledger import (
     TransferRecord,
     UpdateAccount,
 )
-from raftpay.ledger.batches import LINKED
-from raftpay.ledger.books import IMPORTED
 from raftpay.ledger.cursors import Lineages, try_position
 from raftpay.ledger.receipts import Refusal
+from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.slices import at_once
+from raftpay.ledger.tables.books import IMPORTED
 from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import SpendId, Step
 from raftpay.payments.register import FILES
-from raftpay.recovery.comparing import Books, Comparison, Fate, Finding, as_sent, pages, shared_until
-from raftpay.recovery.undoing import Undoing
+from raftpay.recovery.reconcile.comparing import Books, Comparison, Fate, Finding, as_sent, pages, shared_until
+from raftpay.recovery.reconcile.undoing import Undoing
 
 # So many records fit into one reply, even if all have the most metadata.
 _ASKED_MAX: Final = 400

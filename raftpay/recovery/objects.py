@@ -11,7 +11,7 @@ from typing import Final
 
 from raftpay.errors import CorruptionError
 from raftpay.recovery.keys import SIGNATURE_BYTES, Keys
-from raftpay.recovery.store import Store
+from raftpay.recovery.stores.store import Store
 
 PIECE_BYTES: Final = 8 << 20
 _COUNT_BYTES: Final = 4

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from raftpay.recovery.store import Store, open_store
+from raftpay.recovery.stores.store import Store, open_store
 from raftpay.storage.background import StepRunnerOf, StepThread
 from raftpay.wire.sockets import connect
 

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from raftpay.config import ClusterConfig
 from raftpay.errors import ConfigError, Rejected, StorageError
 from raftpay.ledger import TransferRecord
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.money.units import units_in
 from raftpay.recovery.backups import Backups, History, open_backups
 from raftpay.recovery.rebuilding import Rebuilt

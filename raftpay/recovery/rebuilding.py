@@ -14,7 +14,7 @@ from raftpay.archive.deriving import derive_all
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.ledger import Ledger
 from raftpay.ledger.cursors import Position
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.entries import MEMBERS
 from raftpay.recovery.backups import Backups, History, Recipe, SnapshotObject
 from raftpay.recovery.threads import side_by_side

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from raftpay.config import ClusterConfig, NodeConfig
 from raftpay.errors import DataDirectoryError, Rejected
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.members import FOUNDING_INDEX, Member, decode_members, encode_members, founding_id
 from raftpay.recovery.backups import Backups, Recipe, SnapshotObject
 from raftpay.recovery.rebuilding import Rebuilt, copy_state, rebuilt

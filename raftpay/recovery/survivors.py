@@ -13,12 +13,12 @@ from msgspec import Struct
 
 from raftpay.errors import CorruptionError, DataDirectoryError, Rejected
 from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery, TransferRecord
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.catch_up import holds_entry, reconcile
 from raftpay.raft.log import RaftLog
 from raftpay.raft.members import Member, voters
-from raftpay.recovery.comparing import pages
 from raftpay.recovery.rebuilding import Rebuilt
+from raftpay.recovery.reconcile.comparing import pages
 from raftpay.replica.failed_entries import events_in
 from raftpay.replica.replay import apply_entry, entries_between
 from raftpay.replica.replica import Replica, ReplicaOptions

@@ -8,7 +8,7 @@ The notes are not signed: they only raise a warning, and nothing is trusted beca
 import re
 from typing import Final
 
-from raftpay.recovery.store import Store
+from raftpay.recovery.stores.store import Store
 
 _NOTE: Final = re.compile("([0-9]{10})-([0-9a-f]{64})")
 

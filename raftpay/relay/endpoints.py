@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftpay.errors import ConfigError, RaftpayError
-from raftpay.ledger.changes import CHANGE_KINDS
+from raftpay.ledger.query.changes import CHANGE_KINDS
 from raftpay.relay.events import SHORT_BYTES_MAX
 
 Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,64}\Z")]

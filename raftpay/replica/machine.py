@@ -15,10 +15,10 @@ import msgspec
 from raftpay.archive.archive import Archive
 from raftpay.errors import CorruptionError, FormatVersionError
 from raftpay.ledger import Ledger, Results
-from raftpay.ledger.image import LedgerImage
-from raftpay.ledger.image_format import ImageVersionError
 from raftpay.ledger.logged import read_command
 from raftpay.ledger.slices import Job, Slices
+from raftpay.ledger.snapshot.image import LedgerImage
+from raftpay.ledger.snapshot.image_format import ImageVersionError
 from raftpay.ledger.types import COMMAND_VERSION as COMMAND_VERSION  # node and simulator know only the machine
 from raftpay.ledger.types import COMMAND_VERSION_MIN as COMMAND_VERSION_MIN
 from raftpay.ledger.types import (

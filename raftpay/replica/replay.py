@@ -21,11 +21,11 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.chain import Manifest, segments_in
 from raftpay.archive.columns import Ints, SegmentColumns, segment_of
 from raftpay.archive.deep import balance_differences
-from raftpay.archive.parquet import Store
+from raftpay.archive.parquet.parquet import Store
 from raftpay.errors import CorruptionError, EntryFailedError, RaftpayError
 from raftpay.ledger import Ledger
 from raftpay.ledger.sealed import BalanceColumns
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.entries import MEMBERS, NO_OP, REGULAR
 from raftpay.replica.machine import Machine
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts

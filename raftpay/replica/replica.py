@@ -18,7 +18,7 @@ from raftpay.archive.history import SealedFiles
 from raftpay.config import HistoryConfig, ScrubConfig
 from raftpay.errors import EntryFailedError
 from raftpay.ledger import Ledger
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.catch_up import restore
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions

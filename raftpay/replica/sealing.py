@@ -11,7 +11,7 @@ from typing import Final
 from raftpay.archive.archive import Archive
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.ledger import Ledger
-from raftpay.ledger.window import Segment
+from raftpay.ledger.snapshot.window import Segment
 from raftpay.log import log_line
 from raftpay.storage.background import Background, Steps
 from raftpay.storage.records import without_advice

@@ -1,6 +1,6 @@
 """What controllers and admins do: freeze and limit accounts, grant and revoke access, change members.
 
-Each act of a caller with a name goes into the ledger with that name (ledger/acts.py). On a cluster without TLS nobody
+Each act of a caller with a name goes into the ledger with that name (rules/acts.py). On a cluster without TLS nobody
 has one, and only changes to accounts leave a row (ledger/notes.py).
 """
 
@@ -21,7 +21,7 @@ from raftpay.errors import (
     RaftError,
 )
 from raftpay.ledger import ID_LENGTH_MAX, Access, Act, Operate, OperatorAction
-from raftpay.ledger.forms import is_id
+from raftpay.ledger.rules.forms import is_id
 from raftpay.money import AmountError
 from raftpay.money.units import setting_of
 from raftpay.operations import (

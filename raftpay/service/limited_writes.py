@@ -2,7 +2,7 @@
 ledger's state. Requests that concern no limited caller pass unchanged.
 
 own_accounts.py has the rules that need no rows. Since command version 4 the ledger itself decides who may post, void or
-reverse what (ledger/permissions.py); it is asked here beforehand only to refuse the request with a clear message.
+reverse what (ledger/rules/permissions.py); it is asked here beforehand only to refuse the request with a clear message.
 Before that version, and for the holds of that time, hold_owners.py knows whose a hold is.
 """
 
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
 from raftpay.ledger import TransactionRecord, Transfer, TransferFlag, TransferRecord
 from raftpay.ledger.logged import scan_transfers
-from raftpay.ledger.permissions import is_theirs, may_target
+from raftpay.ledger.rules.permissions import is_theirs, may_target
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.operations import Role

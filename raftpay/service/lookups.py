@@ -11,7 +11,7 @@ from msgspec import Raw, msgpack
 
 from raftpay.errors import TooLargeError
 from raftpay.ledger import AccountRecord, Ledger, TransactionRecord, TransferRecord
-from raftpay.ledger.history import ROWS_PER_SLICE
+from raftpay.ledger.query.history import ROWS_PER_SLICE
 from raftpay.ledger.slices import Slices
 from raftpay.service.own_accounts import concerns
 

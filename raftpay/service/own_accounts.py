@@ -2,7 +2,7 @@
 
 Every account that is read, opened, debited, frozen, limited or closed must be theirs. They may credit any. And they
 open only accounts that cannot be overdrawn: else they could make money, and give it to anybody. They
-end only their own holds and those in their favour, and reverse only what they were paid (ledger/permissions.py). Of
+end only their own holds and those in their favour, and reverse only what they were paid (rules/permissions.py). Of
 another account a result tells them only whether it took a payment.
 """
 
@@ -28,9 +28,9 @@ from raftpay.ledger import (
     TransferFlag,
     TransferRecord,
 )
-from raftpay.ledger.create_transactions import completed
 from raftpay.ledger.internal import FILES, MARK, NO_CURRENCY, RUNS
-from raftpay.ledger.permissions import OF_FOREIGN_CREDIT, is_theirs
+from raftpay.ledger.rules.create_transactions import completed
+from raftpay.ledger.rules.permissions import OF_FOREIGN_CREDIT, is_theirs
 from raftpay.operations import Operation, Operations
 from raftpay.service.requests import CheckedRequest
 
@@ -91,7 +91,7 @@ def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
 
 
 def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
-    """The accounts of a post, void or reversal are those of its target: see ledger/permissions.py."""
+    """The accounts of a post, void or reversal are those of its target: see ledger/rules/permissions.py."""
     for event in events:
         if message := _OF_MESSAGE.fullmatch(event.id):
             yield message[1]

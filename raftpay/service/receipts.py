@@ -12,7 +12,7 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from raftpay.ledger import AccountBalances, Ledger, MovedLeg, Receipt, TransactionRecord
-from raftpay.ledger.permissions import is_theirs, prefix_of
+from raftpay.ledger.rules.permissions import is_theirs, prefix_of
 from raftpay.ledger.slices import Slices
 from raftpay.service.calls import UNKNOWN, Call, StandIn
 from raftpay.service.questions import LIGHT_ROWS_MAX

@@ -21,14 +21,14 @@ from functools import partial
 from typing import Final
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.plain_store import PlainStore
+from raftpay.archive.parquet.plain_store import PlainStore
 from raftpay.config import BackupConfig, StandbyConfig
 from raftpay.errors import CorruptionError, Rejected
 from raftpay.ledger import QUERY_LIMIT_MAX, Ledger, TransferQuery
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.recovery.backups import Backups
-from raftpay.recovery.comparing import compare_transfers, pages
 from raftpay.recovery.rebuilding import Rebuilt, rebuilt
+from raftpay.recovery.reconcile.comparing import compare_transfers, pages
 from raftpay.replica.replica import ReplicaParts
 from raftpay.sim.history import ANSWERED, CLOCK_RATE_ERROR_MAX, History
 from raftpay.sim.invariants import Invariants

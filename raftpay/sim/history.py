@@ -31,8 +31,8 @@ from raftpay.fronts.rpc_calls import Begin, RpcCall
 from raftpay.ledger import Ledger
 from raftpay.ledger.cursors import lineage_of
 from raftpay.ledger.slices import at_once
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Command, CreateAccounts, CreateTransactions, CreateTransfers
-from raftpay.ledger.window import WindowSizes
 from raftpay.operations import Operation, Operations, Read
 from raftpay.raft.entries import REGULAR
 from raftpay.replica.epochs import Epoch, advance

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from raftpay.archive.plain_store import PlainStore
+from raftpay.archive.parquet.plain_store import PlainStore
 from raftpay.errors import CorruptionError, DiskFullError, StorageError, WrongBooksError
 from raftpay.node.node import Node, NodeParts
 from raftpay.raft.messages import AppendEntries, AppendReply, FileFetch, Heartbeat, HeartbeatReply, Message, Ping, Pong

@@ -15,7 +15,7 @@ from raftpay.errors import CursorLost, NotCommitted
 from raftpay.ledger import QUERY_LIMIT_MAX, AccountsQuery, Change, Ledger, Loss
 from raftpay.ledger.cursors import Lineages, lineage_of, try_position
 from raftpay.ledger.slices import at_once
-from raftpay.recovery.comparing import pages
+from raftpay.recovery.reconcile.comparing import pages
 from raftpay.sim.clients import AGAIN_S, DEADLINES_S, Program
 from raftpay.sim.mirror import Mirror, WrongChangeError
 from raftpay.sim.trace import Trace

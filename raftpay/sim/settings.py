@@ -21,7 +21,7 @@ from raftpay.config import (
     ScrubConfig,
     StandbyConfig,
 )
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.state_machine import SnapshotOptions
 from raftpay.replica.replica import ReplicaOptions
 from raftpay.storage.journal import JournalOptions

@@ -29,8 +29,8 @@ from raftpay.ledger import ACTS, QUERY_LIMIT_MAX, Ledger, TransferQuery
 from raftpay.ledger.types import Account
 from raftpay.operations import EpochInfo
 from raftpay.raft.members import FOUNDING_INDEX
-from raftpay.recovery.comparing import pages
 from raftpay.recovery.rebuilding import Rebuilt
+from raftpay.recovery.reconcile.comparing import pages
 from raftpay.sim.backups import FOLLOWS, Site, Vault
 from raftpay.sim.clients import Program
 from raftpay.sim.cluster import SimCluster

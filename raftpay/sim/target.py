@@ -12,9 +12,9 @@ from functools import partial
 from http import HTTPStatus
 from typing import Final
 
-from raftpay.recovery.bucket import BucketStore, ReplyError
 from raftpay.recovery.outside import Outside
-from raftpay.recovery.store import Store
+from raftpay.recovery.stores.bucket import BucketStore, ReplyError
+from raftpay.recovery.stores.store import Store
 from raftpay.sim.loop import Schedule
 from raftpay.sim.settings import EPOCH_NS
 from raftpay.sim.threads import Host, SimSteps

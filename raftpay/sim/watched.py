@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.index import Index
+from raftpay.archive.index.index import Index
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.raft.applying import Done
 from raftpay.raft.node import RaftNode

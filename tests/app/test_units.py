@@ -9,7 +9,7 @@ from raftpay.app import units
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.money.units import setting_of
 from raftpay.operations import Role
-from raftpay.recovery.reconciling import LostFiles, reconcile
+from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
 from tests.app.entrances import run
 from tests.cli.test_ledger_commands import answer, open_account, raftpay
 from tests.node.cluster import run_scenario

@@ -10,8 +10,8 @@ from hashlib import sha256
 from random import Random
 from uuid import UUID
 
-from raftpay.archive.parquet import ColumnStore
-from raftpay.archive.plain_store import PlainStore
+from raftpay.archive.parquet.parquet import ColumnStore
+from raftpay.archive.parquet.plain_store import PlainStore
 from raftpay.ledger.metadata import text_of
 from raftpay.ledger.notes import NoteKind
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal

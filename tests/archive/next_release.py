@@ -14,14 +14,14 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.columns import segment_of
 from raftpay.archive.deep import check_archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.parquet import ColumnStore
+from raftpay.archive.parquet.parquet import ColumnStore
 from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql import ask
+from raftpay.archive.sql.sql import ask
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
 from raftpay.ledger.logged import read_command
 from raftpay.ledger.slices import at_once
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.ledger.window import WindowSizes
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.files import finish
 

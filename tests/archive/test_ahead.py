@@ -8,7 +8,7 @@ import pytest
 
 from raftpay.archive import ahead
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.index import Index
+from raftpay.archive.index.index import Index
 from raftpay.archive.shelf import Shelf
 from raftpay.errors import CorruptionError, DiskFullError
 from raftpay.ledger.slices import at_once

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.index import Index
-from raftpay.archive.keys import Hasher
-from raftpay.archive.pages import CONTENT_BYTES
+from raftpay.archive.index.index import Index
+from raftpay.archive.index.keys import Hasher
+from raftpay.archive.index.pages import CONTENT_BYTES
 from raftpay.archive.scrub import check_derived
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.sealed import FailedId, RowQuery

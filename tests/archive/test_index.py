@@ -15,14 +15,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftpay import native
-from raftpay.archive import filters, keys, run_writing
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.keys import Entries, Hasher, Kind, Packed
-from raftpay.archive.pages import PageDamagedError
-from raftpay.archive.reading import Reading
-from raftpay.archive.run_writing import merged, merged_head, publish_run
-from raftpay.archive.runs import Head, Run
+from raftpay.archive.index import filters, keys, run_writing
+from raftpay.archive.index.keys import Entries, Hasher, Kind, Packed
+from raftpay.archive.index.pages import PageDamagedError
+from raftpay.archive.index.reading import Reading
+from raftpay.archive.index.run_writing import merged, merged_head, publish_run
+from raftpay.archive.index.runs import Head, Run
 from raftpay.client import new_id
 from raftpay.errors import DiskFullError
 from raftpay.ledger.metadata import text_of
@@ -267,7 +267,7 @@ def test_a_thorough_start_notices_that_an_old_file_is_gone():
 
 
 def test_runs_are_not_merged_past_what_their_offsets_can_tell_apart(monkeypatch):
-    monkeypatch.setattr("raftpay.archive.index.ORDINALS_MAX", 50)
+    monkeypatch.setattr("raftpay.archive.index.index.ORDINALS_MAX", 50)
     archive, maker = EagerArchive.open(SimDisk(), "pay-1", PLAIN), HistoryMaker(Random(1))
     for _ in range(8):
         run(archive.seal(maker.segment(20)))

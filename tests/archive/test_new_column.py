@@ -11,7 +11,7 @@ import pytest
 import raftpay
 from raftpay.errors import FormatVersionError
 from raftpay.ledger import Ledger
-from raftpay.ledger.image_format import ImageVersionError
+from raftpay.ledger.snapshot.image_format import ImageVersionError
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.archive import next_release
 

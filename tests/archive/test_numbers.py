@@ -10,7 +10,7 @@ from raftpay.archive.columns import TRANSFERS, genesis, segment_of
 from raftpay.archive.deep import check_archive
 from raftpay.archive.history import SealedFiles
 from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql import ask
+from raftpay.archive.sql.sql import ask
 from raftpay.ledger import (
     Account,
     Command,
@@ -21,7 +21,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.disk import RealDisk
 from tests.archive.histories import STORE, run
 from tests.ledger import recording

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from raftpay.archive.pages import CONTENT_BYTES, PAGE_BYTES, Paged, PageDamagedError, PagedFile
+from raftpay.archive.index.pages import CONTENT_BYTES, PAGE_BYTES, Paged, PageDamagedError, PagedFile
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.sim_disk import SimDisk
 

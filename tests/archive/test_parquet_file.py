@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from raftpay.archive.columns import Columns, Numbers, segment_of, tables_of
-from raftpay.archive.parquet import Rows
-from raftpay.archive.parquet_file import ROW_GROUP_ROWS, parquet_file
+from raftpay.archive.parquet.parquet import Rows
+from raftpay.archive.parquet.parquet_file import ROW_GROUP_ROWS, parquet_file
 from raftpay.errors import CorruptionError
 from raftpay.ledger.row import joined_texts
 from tests.archive.histories import STORE, HistoryMaker

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raftpay.archive.files import publish
-from raftpay.archive.pages import Paged
+from raftpay.archive.index.pages import Paged
 from raftpay.errors import CorruptionError
 from raftpay.storage.disk import RealDisk
 from raftpay.storage.files import finish

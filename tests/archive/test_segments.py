@@ -16,7 +16,7 @@ from raftpay.archive import chain
 from raftpay.archive.archive import Archive
 from raftpay.archive.columns import genesis, segment_of, tables_of
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.parquet import Rows, Store
+from raftpay.archive.parquet.parquet import Rows, Store
 from raftpay.archive.scrub import check_derived
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql import ask
+from raftpay.archive.sql.sql import ask
 from raftpay.errors import QueryError
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.metadata import pairs_of
@@ -291,7 +291,7 @@ def test_the_command_ends_with_2_for_a_bad_question_and_names_what_is_no_data_di
 def test_a_question_that_takes_too_long_can_be_interrupted(sealed: Sealed) -> None:
     query = "SELECT count(*) FROM range(100000000) a, range(100000000) b WHERE hash(a.range, b.range) = 3"
     script = (
-        "import os, signal, sys, threading; from pathlib import Path; from raftpay.archive.sql import ask\n"
+        "import os, signal, sys, threading; from pathlib import Path; from raftpay.archive.sql.sql import ask\n"
         "threading.Timer(1, os.kill, (os.getpid(), signal.SIGINT)).start()\n"
         "ask(Path(sys.argv[1]), [], sys.argv[2])"
     )

@@ -13,7 +13,7 @@ import pytest
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.shelf import Shelf
-from raftpay.archive.sql import ask
+from raftpay.archive.sql.sql import ask
 from raftpay.errors import QueryError
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer
 from raftpay.storage.directory import DataDirectory

@@ -10,7 +10,7 @@ from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.ledger import TIME_MAX
 from raftpay.ledger.sealed import SegmentRows
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.sim_disk import SimDisk
 from tests.archive.histories import PLAIN, run
 from tests.ledger.random_commands import PENDING, VOID, CommandMaker

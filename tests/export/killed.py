@@ -12,7 +12,7 @@ from pathlib import Path
 
 import duckdb  # noqa: F401 - once, for all processes
 
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ops.export import export, open_target
 from raftpay.ops.export_sources import node_source
 from raftpay.storage.disk import RealFile

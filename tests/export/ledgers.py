@@ -10,8 +10,8 @@ import msgspec
 
 from raftpay.archive.archive import Archive
 from raftpay.ledger import Account, AccountsQuery, Ledger, Transfer, TransferFlag
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Operate, OperatorAction, Transaction, UpdateAccount
-from raftpay.ledger.window import WindowSizes
 from raftpay.raft.entries import NO_OP, REGULAR
 from raftpay.replica.machine import Machine
 from raftpay.replica.replica import Replica, ReplicaOptions, ReplicaParts

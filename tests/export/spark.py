@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 
 from pyspark.sql import SparkSession
 
-from raftpay.archive.export_tables import EXPORTED_TABLES
+from raftpay.archive.sql.export_tables import EXPORTED_TABLES
 from raftpay.local.ports import LOOPBACK
 from raftpay.ops.export import export, open_target
 from raftpay.ops.export_sources import node_source

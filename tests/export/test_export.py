@@ -12,18 +12,18 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay import Account, AccountsQuery, Client, Transfer, TransferFlag
-from raftpay.archive.export_tables import EXPORTED_TABLES
+from raftpay.archive.sql.export_tables import EXPORTED_TABLES
 from raftpay.config import parse, render_local
 from raftpay.errors import CorruptionError, FormatVersionError, Rejected
 from raftpay.ledger import Act
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.ops.export import export, open_target
 from raftpay.ops.export_sources import backup_source, node_source
 from raftpay.raft.entries import REGULAR
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.restoring import restore
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.recovery.taking import AppliedBooks, take
 from raftpay.replica.epochs import Turn, encode_turn
 from raftpay.replica.replica import Replica, ReplicaOptions

@@ -13,19 +13,19 @@ from types import TracebackType
 from typing import Self
 
 from raftpay.archive.deep import check_archive
-from raftpay.archive.parquet import ColumnStore
+from raftpay.archive.parquet.parquet import ColumnStore
 from raftpay.client import Client
 from raftpay.config import load, render_local
 from raftpay.ledger import CreateTransferResult
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Account, Transfer
-from raftpay.ledger.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.ops.check import check_books
 from raftpay.ops.found import found
 from raftpay.ops.probe import probe
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.rebuilding import rebuilt
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.storage.disk import RealDisk
 from tests.failpoints.steps import ARMED_NAME, DONE_NAME
 from tests.pidfds import pidfd_open, pidfd_send_signal

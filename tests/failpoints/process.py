@@ -13,8 +13,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import raftpay.node.run as run_module
-import raftpay.recovery.shipping as shipping_module
-import raftpay.recovery.store as store_module
+import raftpay.recovery.live.shipping as shipping_module
+import raftpay.recovery.stores.store as store_module
 import raftpay.storage.directory as directory_module
 from raftpay.config import ClusterConfig
 from raftpay.local.parent import die_with_parent

@@ -26,7 +26,7 @@ from raftpay.errors import DataDirectoryError
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.planning import carry_out, make_plan
 from raftpay.recovery.restoring import restore
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.recovery.taking import AppliedBooks, take
 from raftpay.replica.replica import Replica, ReplicaOptions
 from raftpay.storage.directory import IDENTITY_NAME, LOCK_NAME, DataDirectory

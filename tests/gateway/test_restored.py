@@ -8,7 +8,7 @@ import pytest
 from raftpay import Client
 from raftpay.gateway.gateway import Options
 from raftpay.recovery.backups import Backups
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from tests.gateway.web import in_thread
 from tests.node.cluster import STEADY, backup_to, run_scenario, until
 from tests.node.conftest import make_config, run_cluster  # noqa: F401

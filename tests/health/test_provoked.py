@@ -15,10 +15,10 @@ from raftpay.ledger import Account
 from raftpay.operations import OfRelay, Operations, Role
 from raftpay.operations.relays import RelayProgress, RelayReport
 from raftpay.ops import certificates
-from raftpay.recovery import following, inheriting, keeping, lanes, succession
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.keys import make_key_files
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.live import following, inheriting, keeping, lanes, succession
+from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import backup_to, run_scenario, until
 from tests.node.conftest import make_config, run_cluster
 from tests.node.test_epochs import restored, running, target

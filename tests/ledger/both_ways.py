@@ -23,10 +23,10 @@ from msgspec.structs import replace
 from raftpay import native
 from raftpay.archive.chain import about, manifest_of
 from raftpay.archive.columns import segment_of
-from raftpay.archive.keys import Hasher
-from raftpay.archive.lookup import encode_lookup
-from raftpay.archive.parquet_file import parquet_file
-from raftpay.archive.run_writing import of_segment, write_run
+from raftpay.archive.index.keys import Hasher
+from raftpay.archive.index.lookup import encode_lookup
+from raftpay.archive.index.run_writing import of_segment, write_run
+from raftpay.archive.parquet.parquet_file import parquet_file
 from raftpay.ledger import (
     AMOUNT_MAX,
     Account,
@@ -44,8 +44,8 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.logged import read_command
 from raftpay.ledger.sealed import SegmentRows
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.ledger.window import WindowSizes
 from raftpay.storage.files import finish
 from raftpay.storage.overlay import file_in_memory
 from tests.ledger.random_commands import (

@@ -29,8 +29,8 @@ from raftpay.ledger import (
     UpdateAccount,
 )
 from raftpay.ledger.slices import at_once
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.ledger.window import WindowSizes
 from raftpay.service.receipts import find_receipts
 from tests.ledger.sealed_in_memory import SealedInMemory
 

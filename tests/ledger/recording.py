@@ -24,7 +24,7 @@ from raftpay.ledger import (
     TransferQuery,
     types,
 )
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.machine import COMMAND_VERSION, Machine
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import RealBooks

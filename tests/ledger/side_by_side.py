@@ -27,10 +27,10 @@ from raftpay.ledger import (
     TransferQuery,
     UpdateAccount,
 )
-from raftpay.ledger.image import LedgerImage
 from raftpay.ledger.slices import at_once
+from raftpay.ledger.snapshot.image import LedgerImage
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.ledger.window import WindowSizes
 from raftpay.service.receipts import find_receipts
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import Real, pages

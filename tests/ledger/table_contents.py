@@ -5,8 +5,8 @@ from collections.abc import MutableMapping
 from typing import Any
 
 from raftpay import native
-from raftpay.ledger.books import Books
-from raftpay.ledger.reversed_amounts import ReversedAmounts
+from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.reversed_amounts import ReversedAmounts
 from raftpay.ledger.types import TIME_MAX
 
 # What a rolled back chain may leave behind, for it changes no answer: the order in the heap of deadlines,

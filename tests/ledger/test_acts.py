@@ -22,8 +22,8 @@ from raftpay.ledger import (
     TransferFlag,
     TransferQuery,
 )
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Request
-from raftpay.ledger.window import WindowSizes
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 SHOP = Access("shop", "payer", b"hash")

@@ -13,7 +13,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.histories import CHECKPOINT_ROWS
+from raftpay.ledger.tables.histories import CHECKPOINT_ROWS
 from tests.ledger.table_contents import contents
 
 LINKED, PENDING, REVERSAL = TransferFlag.LINKED, TransferFlag.PENDING, TransferFlag.REVERSAL

@@ -23,7 +23,7 @@ from raftpay.ledger import (
     TransferFlag,
 )
 from raftpay.ledger.slices import at_once
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.operations import ChangesAfter, Operations, PackedAfter
 from raftpay.replica.epochs import Epoch
 from raftpay.service.tails import changes_after
@@ -140,7 +140,7 @@ def test_readers_at_different_places_get_the_same_balances_packed_or_not():
 
 
 def test_a_reader_begins_at_a_time(monkeypatch):
-    monkeypatch.setattr("raftpay.ledger.changes.EVENTS_PER_PAGE_MAX", 4)
+    monkeypatch.setattr("raftpay.ledger.query.changes.EVENTS_PER_PAGE_MAX", 4)
     ledger = Ledger()
     ledger.apply(Command(1, [ACCOUNTS]), version=OLD)
     for time in range(100, 2000, 100):

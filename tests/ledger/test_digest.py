@@ -15,7 +15,7 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 
 PENDING, POST, VOID = TransferFlag.PENDING, TransferFlag.POST_PENDING, TransferFlag.VOID_PENDING
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS

@@ -9,10 +9,10 @@ import pytest
 from msgspec import structs
 
 from raftpay.ledger import Ledger
-from raftpay.ledger.digest import FoldState
-from raftpay.ledger.image import LedgerImage
-from raftpay.ledger.image_format import PART_ROWS, ImageVersionError
-from raftpay.ledger.remains import Part
+from raftpay.ledger.snapshot.digest import FoldState
+from raftpay.ledger.snapshot.image import LedgerImage
+from raftpay.ledger.snapshot.image_format import PART_ROWS, ImageVersionError
+from raftpay.ledger.tables.remains import Part
 from raftpay.ledger.transfers import Block
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,

@@ -17,8 +17,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from raftpay.ledger import Command, CreateAccountResult, CreateTransferResult, OperatorResult, Request
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from raftpay.ledger.window import WindowSizes
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.side_by_side import SideBySide
 

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from raftpay import native
-from raftpay.archive.lookup import put_cells, unhex_uuids
-from raftpay.archive.parquet_file import packed_deltas
+from raftpay.archive.index.lookup import put_cells, unhex_uuids
+from raftpay.archive.parquet.parquet_file import packed_deltas
 from raftpay.ledger import (
     TIME_MAX,
     Account,
@@ -24,11 +24,11 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.batches import create_batch
-from raftpay.ledger.id_rows import id_rows
 from raftpay.ledger.logged import encode_events, pack_transfers, read_command, scan_transactions, scan_transfers
-from raftpay.ledger.pendings import Deadlines
 from raftpay.ledger.row import joined_texts
+from raftpay.ledger.rules.batches import create_batch
+from raftpay.ledger.tables.id_rows import id_rows
+from raftpay.ledger.tables.pendings import Deadlines
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.ledger.both_ways import COMPILED_SHARE_MIN, compare
 from tests.ledger.random_commands import CommandMaker

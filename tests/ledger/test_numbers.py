@@ -15,7 +15,7 @@ from raftpay.ledger import (
     TransferFlag,
     TransferQuery,
 )
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 SECOND = 10**9

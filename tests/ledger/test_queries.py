@@ -20,8 +20,8 @@ from raftpay.ledger import (
     TransferFlag,
     TransferQuery,
 )
-from raftpay.ledger.histories import CHECKPOINT_ROWS
-from raftpay.ledger.queries import ROWS_PER_PAGE_MAX
+from raftpay.ledger.query.queries import ROWS_PER_PAGE_MAX
+from raftpay.ledger.tables.histories import CHECKPOINT_ROWS
 
 SECOND = 10**9
 

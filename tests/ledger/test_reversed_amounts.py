@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from raftpay.ledger.reversed_amounts import ReversedAmounts, pairs_of
+from raftpay.ledger.tables.reversed_amounts import ReversedAmounts, pairs_of
 
 
 @pytest.mark.parametrize("rows", [5, 40_000])

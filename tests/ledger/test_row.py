@@ -7,10 +7,10 @@ import msgspec
 import pytest
 
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
-from raftpay.ledger.image import _packed_rows
-from raftpay.ledger.image_format import PART_ROWS, RemainsPart, packed_message, read_image
 from raftpay.ledger.row import joined_texts
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.image import _packed_rows
+from raftpay.ledger.snapshot.image_format import PART_ROWS, RemainsPart, packed_message, read_image
+from raftpay.ledger.snapshot.window import WindowSizes
 from tests.ledger.sealed_in_memory import SealedInMemory
 
 

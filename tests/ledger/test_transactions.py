@@ -21,9 +21,9 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.image_format import read_image
 from raftpay.ledger.notes import NoteKind, details
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.image_format import read_image
+from raftpay.ledger.snapshot.window import WindowSizes
 from tests.ledger.real import Real
 from tests.ledger.sealed_in_memory import SealedInMemory
 

@@ -17,11 +17,11 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
     TransferQuery,
-    queries,
 )
-from raftpay.ledger.histories import CHECKPOINT_ROWS
+from raftpay.ledger.query import queries
 from raftpay.ledger.slices import at_once
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
+from raftpay.ledger.tables.histories import CHECKPOINT_ROWS
 from tests.ledger.real import pages
 from tests.ledger.sealed_in_memory import SealedInMemory, movements
 

@@ -33,7 +33,7 @@ from raftpay.ledger import (
     TransferFlag,
     UpdateAccount,
 )
-from raftpay.ledger.pendings import EXPIRIES_PER_COMMAND_MAX
+from raftpay.ledger.tables.pendings import EXPIRIES_PER_COMMAND_MAX
 from raftpay.ledger.types import COMMAND_VERSION
 from tests.ledger.twin_books import Books, expires_at, is_id, is_metadata
 from tests.ledger.twin_transactions import refusal, transact

@@ -10,7 +10,7 @@ from raftpay.gateway.gateway import Options
 from raftpay.health.doctor import Doctor
 from raftpay.ops.routes import live_addresses
 from raftpay.recovery.backups import Backups
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay_cli.root import run
 from tests.gateway.web import in_thread
 from tests.node.cluster import STEADY, backup_to, run_scenario, until

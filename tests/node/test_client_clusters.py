@@ -6,7 +6,7 @@ import pytest
 
 from raftpay import Account, AsyncClient, NotCommitted, OutcomeUnknown, Transfer
 from raftpay.recovery.backups import Backups
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import STEADY, backup_to, run_scenario, until
 from tests.node.test_epochs import RunCluster, restored, running, target
 from tests.node.test_standby import Both, both, following_closely, has

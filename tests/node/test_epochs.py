@@ -11,13 +11,13 @@ import pytest
 
 from raftpay.config import parse
 from raftpay.ledger import Transfer, TransferFlag
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_ports
-from raftpay.recovery import inheriting
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.heirs import Succession
+from raftpay.recovery.live import inheriting
 from raftpay.recovery.restoring import restore
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import STEADY, Client, Cluster, backup_to, cluster_text, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]

@@ -12,11 +12,11 @@ import pytest
 from raftpay.errors import StorageError
 from raftpay.ledger import Transfer
 from raftpay.node import Node
-from raftpay.recovery import succession
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.heirs import Succession
-from raftpay.recovery.inheriting import lease_of
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.live import succession
+from raftpay.recovery.live.inheriting import lease_of
+from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import Client, Cluster, backup_to, run_scenario, until
 from tests.node.test_epochs import RunCluster, target
 from tests.node.test_shipping import pay
@@ -198,7 +198,7 @@ def test_disks_that_were_rolled_back_take_no_payments_and_leave_the_backup_alone
 def test_whichever_node_still_reaches_the_target_ships(
     run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch
 ) -> None:
-    monkeypatch.setattr("raftpay.recovery.shipping._STUCK_S", 0.2)
+    monkeypatch.setattr("raftpay.recovery.live.shipping._STUCK_S", 0.2)
     backups = Backups(FolderStore(target))
 
     async def scenario() -> None:

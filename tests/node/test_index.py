@@ -5,8 +5,8 @@ import threading
 
 import pytest
 
-from raftpay.archive.index import Index
-from raftpay.archive.reading import Reading
+from raftpay.archive.index.index import Index
+from raftpay.archive.index.reading import Reading
 from raftpay.ledger import CreateTransferResult, Transfer
 from tests.node.cluster import run_scenario, until
 from tests.node.test_scrubbing import IDLE, RunCluster, begin, bytes_of, flip, mended

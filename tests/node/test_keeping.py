@@ -9,11 +9,12 @@ import pytest
 
 from raftpay.errors import RaftpayError, StorageError
 from raftpay.health import backup_problem
-from raftpay.recovery import keeping, objects
+from raftpay.recovery import objects
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.keys import Keys, make_key_files
+from raftpay.recovery.live import keeping
 from raftpay.recovery.rebuilding import rebuilt
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.storage.journal import Entry
 from tests.node.cluster import STEADY, backup_to, run_scenario, until
 from tests.node.test_epochs import RunCluster, target

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftpay.recovery import following
+from raftpay.recovery.live import following
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_standby import Both, both, following_closely, has, stop_shipping, take_over, target
 

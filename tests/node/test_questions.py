@@ -7,7 +7,7 @@ import pytest
 
 from raftpay.client import AsyncClient
 from raftpay.ledger import AMOUNT_MAX, CurrencyTotals, Transfer
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from tests.node.cluster import Client, Cluster, run_scenario, until
 
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from raftpay.archive.archive import Archive
-from raftpay.archive.plain_store import PlainStore
+from raftpay.archive.parquet.plain_store import PlainStore
 from raftpay.config import ScrubConfig
 from raftpay.errors import StorageError
 from raftpay.raft.files import Files

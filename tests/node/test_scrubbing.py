@@ -11,7 +11,7 @@ import pytest
 from raftpay.archive.chain import about, lookup_name
 from raftpay.archive.deep import check_archive
 from raftpay.ledger import Transfer
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.node import Node
 from tests.node.cluster import STEADY, Client, Cluster, run_scenario, until
 from tests.node.test_sealing import SIZES, pay, results_of, sealed, statement

@@ -11,7 +11,7 @@ from msgspec import structs
 from raftpay.archive.archive import Archive
 from raftpay.archive.deep import check_archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.plain_store import PlainStore
+from raftpay.archive.parquet.plain_store import PlainStore
 from raftpay.errors import CorruptionError
 from raftpay.ledger import (
     Account,
@@ -24,7 +24,7 @@ from raftpay.ledger import (
     TransferFlag,
 )
 from raftpay.ledger.row import COLUMNS
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.node import Node
 from raftpay.ops.deep_check import DeepCheck, SeenBooks, check_deeply
 from raftpay.replica.sealing import Sealing

@@ -15,7 +15,7 @@ from raftpay.fronts.rpc_calls import RpcCall
 from raftpay.fronts.turns import TURN_S
 from raftpay.ledger import CreateTransfers, Ledger, Transaction, Transfer, TransferFlag
 from raftpay.ledger.slices import at_once
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.epochs import Epoch
 from raftpay.service.callers import known_client
 from raftpay.service.pacing import Pacing
@@ -173,7 +173,7 @@ def test_requests_that_may_store_much_wait_for_sealing_and_for_memory(run_cluste
 
 
 def test_long_chains_are_read_one_at_a_time(monkeypatch):
-    monkeypatch.setattr("raftpay.ledger.changes._LONG_CHAIN_METADATA", 1000)
+    monkeypatch.setattr("raftpay.ledger.query.changes._LONG_CHAIN_METADATA", 1000)
     books = Books()
     books.is_put_off = True
     books.apply(CreateTransfers([Transfer("fat", "alice", "bob", 1, metadata={"k": "v" * 200})]))

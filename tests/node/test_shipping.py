@@ -11,13 +11,13 @@ import pytest
 
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.ledger import Transfer
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.node import Node
-from raftpay.recovery import shipping
 from raftpay.recovery.backups import Backups, History
+from raftpay.recovery.live import shipping
+from raftpay.recovery.live.shipping import Shipping
 from raftpay.recovery.rebuilding import rebuilt
-from raftpay.recovery.shipping import Shipping
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
 from tests.node.test_scrubbing import IDLE, begin, bytes_of, flip, place_of
 from tests.node.test_sealing import SIZES, sealed
@@ -237,7 +237,7 @@ def test_two_nodes_that_ship_to_an_unreliable_store_make_a_right_backup(
     store = Unreliable(tmp_path)
     backups = Backups(store)
     for name in ("open_backups", "open_to_write"):
-        monkeypatch.setattr(f"raftpay.recovery.target.{name}", lambda *_: backups)
+        monkeypatch.setattr(f"raftpay.recovery.live.target.{name}", lambda *_: backups)
     monkeypatch.setattr(shipping, "_SHORT_BLOCKS_MAX", 3)
     monkeypatch.setattr(shipping, "_SHORT_BLOCKS_MIN", 2)
     monkeypatch.setattr(Shipping, "_place", lambda self: int(self._raft.leader in (None, self._name)))

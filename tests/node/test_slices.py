@@ -14,7 +14,7 @@ import pytest
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
-from raftpay.archive.plain_store import PlainStore
+from raftpay.archive.parquet.plain_store import PlainStore
 from raftpay.ledger import (
     Account,
     AccountQuery,
@@ -26,8 +26,8 @@ from raftpay.ledger import (
     TransferQuery,
 )
 from raftpay.ledger.slices import Job, Slices, at_once
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import BATCH_EVENTS_MAX, TIME_MAX, Command, CreateAccounts, CreateTransfers
-from raftpay.ledger.window import WindowSizes
 from raftpay.replica.machine import COMMAND_VERSION, Machine
 from raftpay.storage.files import finish
 from raftpay.storage.sim_disk import SimDisk, SimFile

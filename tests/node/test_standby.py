@@ -11,9 +11,9 @@ import pytest
 from raftpay.errors import StorageError
 from raftpay.ledger import Transfer
 from raftpay.node import Node
-from raftpay.recovery import following, succession
 from raftpay.recovery.backups import Backups
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.live import following, succession
+from raftpay.recovery.stores.store import FolderStore
 from tests.node.cluster import STEADY, Client, Cluster, backup_to, run_scenario, until
 from tests.node.test_epochs import RunCluster, restored, running, target
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from raftpay.archive.sql import ask
+from raftpay.archive.sql.sql import ask
 from raftpay.errors import ConfigError
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_ports
 from raftpay.ops.archives import KnownHistory, data_directory, known_history
 from raftpay.ops.members import ClusterView, SeenNode

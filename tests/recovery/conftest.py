@@ -15,7 +15,7 @@ import pytest
 
 from raftpay.errors import StorageError
 from raftpay.local.ports import LOOPBACK, free_ports
-from raftpay.recovery.store import open_store
+from raftpay.recovery.stores.store import open_store
 from tests.scripted_s3 import ENVIRONMENT
 
 # tests/programs.py fetches it.

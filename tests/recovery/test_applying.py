@@ -12,7 +12,7 @@ from raftpay.ledger import CreateTransfers
 from raftpay.ledger.types import Step
 from raftpay.operations import LostEvents, Operations, Role
 from raftpay.recovery.backups import Backups
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.service.callers import known_client
 from tests.node.cluster import STEADY, backup_to, run_scenario, until
 from tests.node.conftest import make_config, run_cluster  # noqa: F401

@@ -25,7 +25,7 @@ from raftpay.recovery.expiring import obsolete
 from raftpay.recovery.keys import Keys, make_key_files
 from raftpay.recovery.rebuilding import Rebuilt, index_before, rebuilt
 from raftpay.recovery.restoring import fill, restore
-from raftpay.recovery.store import FolderStore, open_store
+from raftpay.recovery.stores.store import FolderStore, open_store
 from raftpay.recovery.taking import AppliedBooks, take
 from raftpay.replica.machine import Machine
 from raftpay.storage.directory import DataDirectory, read_identity

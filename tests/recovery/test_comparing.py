@@ -29,7 +29,14 @@ from raftpay.ledger.slices import at_once
 from raftpay.payments.export import PAYMENT_COLUMNS, payment_line
 from raftpay.payments.ids import next_id
 from raftpay.payments.register import CURRENCY, FILES, RUNS, note
-from raftpay.recovery.comparing import NOT_AS_BEFORE, Fate, Finding, as_sent, compare_transfers, transaction_as_sent
+from raftpay.recovery.reconcile.comparing import (
+    NOT_AS_BEFORE,
+    Fate,
+    Finding,
+    as_sent,
+    compare_transfers,
+    transaction_as_sent,
+)
 from tests.ledger.random_commands import SECOND, CommandMaker
 from tests.ledger.real import RealBooks
 from tests.payments.reading import read

@@ -9,7 +9,7 @@ import pytest
 from raftpay.errors import Rejected
 from raftpay.recovery.backups import Backups, History, SavedState, SnapshotObject, snapshots_folder
 from raftpay.recovery.expiring import expire, obsolete
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.storage.journal import Entry
 
 DAY_NS = 86_400 * 10**9

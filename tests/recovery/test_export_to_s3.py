@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from raftpay.archive.export_tables import EXPORTED_TABLES
+from raftpay.archive.sql.export_tables import EXPORTED_TABLES
 from raftpay.ops.export import export, open_target
 from raftpay.ops.export_sources import node_source
 from tests.export.ledgers import DAY, SIZES, START, balances_after, by_duckdb, by_pyarrow, content, node

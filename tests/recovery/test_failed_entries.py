@@ -6,7 +6,7 @@ import pytest
 
 from raftpay.config import load, render_local
 from raftpay.ledger import Ledger, Transfer
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.recovery.survivors import survey, surviving_books
 from raftpay.replica import replica

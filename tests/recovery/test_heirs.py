@@ -12,7 +12,7 @@ from raftpay.local.ports import free_pairs
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.expiring import expire
 from raftpay.recovery.heirs import Succession
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.recovery.timelines import DAMAGED_HEIR
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root

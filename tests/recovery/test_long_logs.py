@@ -13,15 +13,15 @@ import pytest
 
 from raftpay.config import BackupConfig, StandbyConfig
 from raftpay.errors import OutcomeUnknown, StorageError
-from raftpay.recovery import following
 from raftpay.recovery.backups import Backups, SavedState, SnapshotObject
 from raftpay.recovery.blocks import UNKNOWN, Log
-from raftpay.recovery.following import Following
-from raftpay.recovery.inheriting import Inheriting
+from raftpay.recovery.live import following
+from raftpay.recovery.live.following import Following
+from raftpay.recovery.live.inheriting import Inheriting
+from raftpay.recovery.live.shipping import Shipping
+from raftpay.recovery.live.target import Target
 from raftpay.recovery.outside import REAL
-from raftpay.recovery.shipping import Shipping
-from raftpay.recovery.store import FolderStore
-from raftpay.recovery.target import Target
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.replica.epochs import Epoch
 from raftpay.storage.journal import Entry
 from tests.node.cluster import run_scenario

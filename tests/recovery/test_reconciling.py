@@ -27,14 +27,14 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.payments import Noun
 from raftpay.payments.ids import next_id
 from raftpay.recovery.backups import SavedState, open_backups
-from raftpay.recovery.comparing import Fate
-from raftpay.recovery.reconciling import LostFiles, reconcile
+from raftpay.recovery.reconcile.comparing import Fate
+from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
 from raftpay.recovery.survivors import survey, surviving_books
 from raftpay.recovery.taking import AppliedBooks, take
 from raftpay.storage.directory import DataDirectory

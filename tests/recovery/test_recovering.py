@@ -14,7 +14,7 @@ from raftpay.config import parse, render_local
 from raftpay.drills.payers import Payers
 from raftpay.errors import DataDirectoryError, Rejected
 from raftpay.ledger import CreateTransferResult, Transfer
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.raft.entries import NO_OP

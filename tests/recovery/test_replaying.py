@@ -34,17 +34,18 @@ from raftpay.ledger import (
     UpdateAccount,
 )
 from raftpay.ledger.logged import read_command
-from raftpay.ledger.replays import AHEAD, MALFORMED
+from raftpay.ledger.rules.replays import AHEAD, MALFORMED
 from raftpay.ledger.slices import at_once
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Replay, SpendId, Step
-from raftpay.ledger.window import WindowSizes
 from raftpay.money.units import setting_of
 from raftpay.payments.register import CURRENCY, FILES, RUNS, note
-from raftpay.recovery import missing, replaying
+from raftpay.recovery import missing
 from raftpay.recovery.missing import Choices, all_missing, events_since
-from raftpay.recovery.reconciling import reconcile
-from raftpay.recovery.replaying import bring_back, summed_up
-from raftpay.recovery.undoing import Undoing
+from raftpay.recovery.reconcile import replaying
+from raftpay.recovery.reconcile.reconciling import reconcile
+from raftpay.recovery.reconcile.replaying import bring_back, summed_up
+from raftpay.recovery.reconcile.undoing import Undoing
 from raftpay.storage.sim_disk import SimDisk
 from tests.archive.histories import PLAIN, run
 from tests.ledger.random_commands import SECOND, CommandMaker

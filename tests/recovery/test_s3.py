@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from raftpay.errors import ConfigError, StorageError
-from raftpay.recovery.bucket import BucketStore
-from raftpay.recovery.s3 import S3Requests
-from raftpay.recovery.store import Store, check_put_new, open_store
+from raftpay.recovery.stores.bucket import BucketStore
+from raftpay.recovery.stores.s3 import S3Requests
+from raftpay.recovery.stores.store import Store, check_put_new, open_store
 from tests.recovery.conftest import LISTENING, S3Server
 from tests.scripted_s3 import DEAD_ENDPOINT, ENVIRONMENT, Reply, Request, ScriptedS3, error, keep_s3_clients_local
 

@@ -14,7 +14,7 @@ import pytest
 
 from raftpay.errors import ConfigError, StorageError
 from raftpay.recovery.keys import Keys, make_key_files
-from raftpay.recovery.store import FolderStore, Store, check_put_new, left_over, open_store
+from raftpay.recovery.stores.store import FolderStore, Store, check_put_new, left_over, open_store
 
 SERVICE, OTHER, GROUP = 20001, 20002, 20000
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as other users")

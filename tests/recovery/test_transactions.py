@@ -11,8 +11,8 @@ from raftpay.config import render_local
 from raftpay.ledger import Command, CreateAccounts, CreateTransactions, CreateTransfers, Ledger
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
-from raftpay.recovery.reconciling import LostFiles, reconcile
-from raftpay.recovery.undoing import Undoing
+from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
+from raftpay.recovery.reconcile.undoing import Undoing
 from tests.conftest import QUICK
 from tests.recovery.test_reconciling import column, raftpay
 

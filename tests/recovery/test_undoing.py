@@ -20,9 +20,9 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.recovery.comparing import Fate
-from raftpay.recovery.reconciling import LostFiles, Summary, reconcile
-from raftpay.recovery.undoing import Undoing
+from raftpay.recovery.reconcile.comparing import Fate
+from raftpay.recovery.reconcile.reconciling import LostFiles, Summary, reconcile
+from raftpay.recovery.reconcile.undoing import Undoing
 from tests.recovery.test_comparing import Told
 from tests.recovery.test_reconciling import column
 

@@ -10,7 +10,7 @@ from raftpay.errors import ConfigError, CursorLost, Rejected
 from raftpay.operations import OfRelay, Operations, RelayAct, Role
 from raftpay.operations.relays import RelayProgress, RelayReport
 from raftpay.recovery.backups import Backups
-from raftpay.recovery.store import FolderStore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.relay.relay import Relay
 from tests.node import test_access
 from tests.node.cluster import STEADY, backup_to, run_scenario

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 from raftpay.archive.archive import Archive
 from raftpay.ledger import Account, Transfer
-from raftpay.ledger.image_format import AccountsPart, OpeningPart, Part, packed_message, read_image
-from raftpay.ledger.window import WindowSizes
+from raftpay.ledger.snapshot.image_format import AccountsPart, OpeningPart, Part, packed_message, read_image
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ops.deep_check import DeepCheck, SeenBooks, check_deeply
 from raftpay.raft.entries import NO_OP, REGULAR
 from raftpay.raft.members import encode_members

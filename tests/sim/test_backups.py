@@ -8,7 +8,7 @@ import pytest
 
 from raftpay.errors import StorageError
 from raftpay.raft.determinism import clock_replaced
-from raftpay.recovery.bucket import ReplyError
+from raftpay.recovery.stores.bucket import ReplyError
 from raftpay.sim.loop import Schedule
 from raftpay.sim.run import Plan, Simulation, simulate, undisturbed
 from raftpay.sim.story import BLOCKS, FAIR, HISTORY, LEASES, SNAPSHOTS, STATES, Story

@@ -7,8 +7,8 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Account
-from raftpay.ledger.window import WindowSizes
 from raftpay.operations import Lookup, Operations, Read
 from raftpay.raft.books import Books
 from raftpay.raft.determinism import clock_replaced

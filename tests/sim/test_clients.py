@@ -89,7 +89,7 @@ def test_payers_ask_every_question_about_the_books() -> None:
 
 def test_an_event_that_a_reader_is_not_given_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.sim.applications.SHARE", 1.0)
-    monkeypatch.setattr("raftpay.ledger.changes._Page._transaction", lambda *_: None)
+    monkeypatch.setattr("raftpay.ledger.query.changes._Page._transaction", lambda *_: None)
 
     assert first_failure(range(3), Plan(0, kinds=())).violation == "the events are those of the log"
 

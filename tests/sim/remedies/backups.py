@@ -3,11 +3,11 @@
 from typing import Final
 
 from raftpay.operations import ShippingInfo
-from raftpay.recovery.bucket import BucketStore, ReplyError
-from raftpay.recovery.inheriting import Inheriting
-from raftpay.recovery.keeping import Keeping
-from raftpay.recovery.shipping import Shipping, _Mark
-from raftpay.recovery.target import Target
+from raftpay.recovery.live.inheriting import Inheriting
+from raftpay.recovery.live.keeping import Keeping
+from raftpay.recovery.live.shipping import Shipping, _Mark
+from raftpay.recovery.live.target import Target
+from raftpay.recovery.stores.bucket import BucketStore, ReplyError
 from raftpay.replica.epochs import Epoch
 from raftpay.sim.story import LEASE_S, SHIPPER, STATES, Story, Trial
 from raftpay.sim.target import EVERYONE, Weather

@@ -5,11 +5,11 @@ from math import inf
 from typing import Final
 
 from raftpay.recovery.backups import Backups
-from raftpay.recovery.bucket import ReplyError
-from raftpay.recovery.following import Following
-from raftpay.recovery.inheriting import Inheriting, lease_of
-from raftpay.recovery.shipping import Shipping
-from raftpay.recovery.succession import Fence
+from raftpay.recovery.live.following import Following
+from raftpay.recovery.live.inheriting import Inheriting, lease_of
+from raftpay.recovery.live.shipping import Shipping
+from raftpay.recovery.live.succession import Fence
+from raftpay.recovery.stores.bucket import ReplyError
 from raftpay.replica.epochs import Epoch
 from raftpay.sim.story import LEASE_S, LEASES, Ending, Story
 from raftpay.sim.target import Weather

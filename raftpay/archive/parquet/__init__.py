@@ -1,0 +1,1 @@
+"""Writes and reads the Parquet files of sealed history."""

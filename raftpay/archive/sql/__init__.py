@@ -1,0 +1,1 @@
+"""SQL over sealed history, and the tables of an export."""

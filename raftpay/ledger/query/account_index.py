@@ -1,0 +1,72 @@
+"""Finds accounts by reference or by a pair of metadata.
+
+The index is no part of the state. A node builds it at the first search, and each search adds what has happened since,
+so a ledger that nobody searches pays nothing for it.
+"""
+
+from bisect import bisect_left, insort
+from collections.abc import Sequence
+from typing import Final
+
+from raftpay.ledger.metadata import pairs_of
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.accounts import Accounts
+
+# A pair of metadata; or the key "", which metadata cannot have, and a reference.
+Key = tuple[str, str]
+
+_ACCOUNTS_PER_SLICE: Final = 256
+
+
+class AccountIndex:
+    """_rows: ascending; a single one is not in a list, to save memory. _metadata: as indexed, by row."""
+
+    def __init__(self, accounts: Accounts) -> None:
+        self._accounts = accounts
+        self._rows: dict[Key, int | list[int]] = {}
+        self._metadata: list[str] = []
+
+    def rows(self, keys: Sequence[Key]) -> Slices[Sequence[int]]:
+        """The accounts that have the rarest of these keys, ascending. Valid until the next slice."""
+        done = 0
+        while self._try_add():
+            done += 1
+            if not done % _ACCOUNTS_PER_SLICE:
+                yield
+        return min(map(self._of, keys), key=len)
+
+    def _of(self, key: Key) -> list[int]:
+        rows = self._rows.get(key, [])
+        return [rows] if isinstance(rows, int) else rows
+
+    def _try_add(self) -> bool:
+        """Indexes one new or changed account. False if there is none."""
+        accounts, row = self._accounts, len(self._metadata)
+        if row < len(accounts):
+            self._metadata.append("")
+            if accounts.references[row]:
+                self._add(("", accounts.references[row]), row)
+        elif accounts.stale:
+            row = accounts.stale.popitem()[0]
+        else:
+            return False
+        before, now = pairs_of(self._metadata[row]).items(), pairs_of(accounts.metadata_of(row)).items()
+        self._metadata[row] = accounts.metadata_of(row)
+        for key in before:
+            if key not in now:
+                self._remove(key, row)
+        for key in now:
+            if key not in before:
+                self._add(key, row)
+        return True
+
+    def _add(self, key: Key, row: int) -> None:
+        rows = self._of(key)
+        insort(rows, row)
+        self._rows[key] = rows if len(rows) > 1 else row
+
+    def _remove(self, key: Key, row: int) -> None:
+        rows = self._of(key)
+        del rows[bisect_left(rows, row)]
+        if not rows:
+            del self._rows[key]

@@ -1,0 +1,470 @@
+"""The ledger's events in their one order: its rows, with each account at the place where it was opened.
+
+Events are made on demand, from the same rows that queries read, so they cost a payment nothing. Those of
+transfers are made column by column (packed.py); notes, acts and expiries are then put in one by one.
+
+Accounts from before command version 4 have no recorded place. Such an account comes before the first row that proves it
+was there: one that names it or a later account, or one that is younger if the account was not imported. No later
+command can change that. Those that no row proves come at the switch to version 4.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import accumulate, compress, islice, pairwise
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftpay.ledger.cursors import Lineages, Position
+from raftpay.ledger.internal import OWN
+from raftpay.ledger.metadata import pairs_of
+from raftpay.ledger.notes import NoteKind, details
+from raftpay.ledger.packed import PackedPage, TransferColumns
+from raftpay.ledger.query.history import History
+from raftpay.ledger.query.queries import METADATA_PER_PAGE_MAX, Queries, is_shown, transaction_of
+from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangePage, PendingStatus, TransferRecord
+from raftpay.ledger.row import Movement
+from raftpay.ledger.sealed import BalancedColumns, BalancedRow
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.books import Books
+from raftpay.ledger.transfers import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.types import ACTS, LOCAL_CALLER, TIME_MAX, AccountFlag, TransferFlag
+
+# The work of a slice, and of a page of which its reader may see little.
+EVENTS_PER_SLICE: Final = 500
+EVENTS_PER_PAGE_MAX: Final = 16_384
+ITEMS_PER_PAGE_MAX: Final = 2048
+_HEAVY_ROWS: Final = 64
+_PACKED_ROWS_MIN: Final = 4
+
+_AS_STORED: Final = [
+    name for name in TransferColumns.__struct_fields__ if name in Movement.__struct_fields__
+]  # In characters. Posts and reversals inherit metadata, so a chain may have eight times as much as a request.
+_LONG_CHAIN_METADATA: Final = 4 << 20
+
+_LINKED: Final = int(TransferFlag.LINKED)
+_IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
+_KINDS: Final[dict[int, tuple[str, PendingStatus]]] = {
+    0: ("transfer.made", ""),
+    REVERSAL: ("transfer.reversed", ""),
+    PENDING: ("hold.placed", "pending"),
+    POST: ("hold.posted", ""),
+    VOID: ("hold.voided", ""),
+    EXPIRY: ("hold.expired", "expired"),
+}
+_NOTE_KINDS: Final = {
+    NoteKind.FREEZE: "account.frozen",
+    NoteKind.UNFREEZE: "account.unfrozen",
+    NoteKind.OVERDRAFT_LIMIT: "account.limit_set",
+    NoteKind.METADATA: "account.metadata_set",
+}
+CHANGE_KINDS: Final = (
+    "account.opened",
+    *_NOTE_KINDS.values(),
+    *(kind for kind, _ in _KINDS.values()),
+    "transaction.made",
+    "admin.acted",
+)
+_VERBS: Final = {
+    "freeze": NoteKind.FREEZE,
+    "unfreeze": NoteKind.UNFREEZE,
+    "set_overdraft_limit": NoteKind.OVERDRAFT_LIMIT,
+}
+# The one name with spaces.
+_NAMELESS: Final = "a program on this machine "
+
+
+class RecordedAct(NamedTuple):
+    """An entry of the record of acts (acts.py)."""
+
+    time: int
+    by: str
+    what: str
+
+    @classmethod
+    def of(cls, id_: str, reference: str) -> "RecordedAct":
+        by, _, what = reference.replace(_NAMELESS, f"{LOCAL_CALLER} ", 1).partition(" ")
+        return cls(int(id_.partition(" ")[2]), by, what)
+
+    @property
+    def account_id(self) -> str:
+        """That it froze, unfroze or limited; "" for other acts."""
+        words = self.what.split(" ")
+        return words[1] if words[0] in _VERBS else ""
+
+
+class _Chains(NamedTuple):
+    """Consecutive rows from `first` on. ends: the row after each whole chain in them. Most chains are a single row.
+
+    are_shown: only for a reader of some accounts: whether each row may give it an event.
+    """
+
+    first: int
+    columns: BalancedColumns
+    ends: list[int]
+    are_shown: list[bool]
+
+    def between(self, first: int, last: int) -> BalancedColumns:
+        return self.columns.part(first - self.first, last - self.first)
+
+    def end_of(self, row: int) -> int:
+        """Of the chain that has this row, or else of the last."""
+        return self.ends[min(bisect_right(self.ends, row), len(self.ends) - 1)]
+
+
+class Changes:
+    """Holds no state of the ledger."""
+
+    def __init__(self, books: Books, history: History, queries: Queries) -> None:
+        self._books, self._history, self._queries = books, history, queries
+        self.start = Position(books.transfers.first_number, 0)
+        # The pages that have met a long chain. Only the first goes on, because each may take 200 MB.
+        self._long: dict[_Page, None] = {}
+
+    @property
+    def extent(self) -> Position:
+        """After all rows and accounts."""
+        return Position(len(self._books.transfers), len(self._books.accounts))
+
+    @property
+    def _switch(self) -> Position | None:
+        return None if self._books.switch is None else Position(*self._books.switch)
+
+    @property
+    def end(self) -> Position | None:
+        """After the last event. None if that is not known, because old accounts may lack a place yet."""
+        return self.extent if self._switch is not None or not self._books.accounts else None
+
+    def before(self, time: int) -> Slices[Position]:
+        """A position shortly before the events of this time; the start if that is in the old history."""
+        row, _ = yield from self._history.rows_between(time, TIME_MAX)
+        if row > self.start.row:
+            # Notes and acts are dated like the row before them, and may be younger.
+            (last,) = yield from self._history.balanced_rows(row - 1, row)
+            row, _ = yield from self._history.rows_between(last.movement.timestamp, TIME_MAX)
+        if self._switch is None or row <= self._switch.row:
+            return self.start
+        return Position(row, bisect_left(self._books.accounts.first_rows, row, self._switch.account))
+
+    def has(self, position: Position) -> bool:
+        return self.start.row <= position.row <= self.extent.row and position.account <= self.extent.account
+
+    def is_end(self, position: Position) -> bool:
+        return position.row == self.extent.row and not self._is_account_next(position, None)
+
+    def page(
+        self, at: Position, *, limit: int, lineages: Lineages, prefix: str = "", since: int = 0
+    ) -> Slices[ChangePage]:
+        """The events from this position on, all of one lineage. prefix: of the accounts to show.
+
+        since: skip those before the first one of this time. While there is none, the page's cursor ends with it.
+        """
+        return (yield from self.packed_page(at, limit=limit, lineages=lineages, prefix=prefix, since=since)).unpacked()
+
+    def packed_page(
+        self, at: Position, *, limit: int, lineages: Lineages, prefix: str, since: int
+    ) -> Slices[PackedPage]:
+        """The same, only to be sent: its `items` are not all its events."""
+        lineage, end = lineages.after(sum(at))
+        page = _Page(self, at, lineage=lineage, prefix=prefix)
+        try:
+            since = yield from self._fill(page, end, limit=limit, prefix=prefix, since=since)
+        finally:
+            self._long.pop(page, None)
+        cursor = lineages.cursor_at(page.at)
+        return PackedPage(
+            page.items, f"{cursor}@{since}" if since else cursor, self.is_end(page.at), columns=page.columns
+        )
+
+    def _fill(self, page: "_Page", end: Position | None, *, limit: int, prefix: str, since: int) -> Slices[int]:
+        """Returns `since`, or 0 once an event of that time has come."""
+        at = page.at
+        chains: _Chains | None = None
+        limit, last = min(limit, ITEMS_PER_PAGE_MAX), sum(at) + EVENTS_PER_PAGE_MAX
+        while page.count < limit and sum(page.at) < last and page.size < METADATA_PER_PAGE_MAX:
+            if self.is_end(page.at) or page.at == end:
+                break
+            room = min(limit - page.count, last - sum(page.at))
+            if chains is None and page.at.row < self.extent.row:
+                # Rows with much metadata fill a page soon, and the rest would be read in vain.
+                count = _HEAVY_ROWS if page.at == at or page.size > METADATA_PER_PAGE_MAX // 4 else EVENTS_PER_SLICE
+                chains = yield from self._chains(page, count if prefix or since else min(count, room), prefix)
+            elif chains is None or self._is_account_next(page.at, chains):
+                yield from page.add_accounts()
+            else:
+                stop = min(self._next_account_row(page.at), (end or self.extent).row)
+                stop = min(stop, page.reach(chains, room, since)) if stop > page.at.row + 1 else stop
+                yield from page.add_rows(chains, chains.end_of(max(page.at.row, stop - 1)), packs=not (prefix or since))
+                chains = chains if page.at.row < chains.ends[-1] else None
+            if since and page.items and page.items[-1].time >= since:
+                since = 0
+            elif since:
+                page.items.clear()
+        return since
+
+    def _chains(self, page: "_Page", count: int, prefix: str) -> Slices[_Chains]:
+        """About so many rows from the page's position on, with at least one whole chain."""
+        first, size = page.at.row, 0
+        chains = _Chains(first, BalancedColumns(), [], [])
+        while not chains.ends:
+            yield
+            last = min(first + min(count, EVENTS_PER_SLICE), self.extent.row)
+            assert first < last, "the ledger has only whole chains"
+            found = yield from self._history.balanced_columns(first, last)
+            chains.columns.extend(found)
+            chains.ends.extend([row for row, is_linked in enumerate(_links(found), first + 1) if not is_linked])
+            chains.are_shown.extend(self._are_shown(found, prefix) if prefix else ())
+            first, count = last, 2 * count
+            if not chains.ends and (size := size + sum(map(len, found["metadata"]))) > _LONG_CHAIN_METADATA:
+                self._long[page] = None
+                while next(iter(self._long)) is not page:
+                    yield
+        return chains
+
+    def _are_shown(self, rows: BalancedColumns, prefix: str) -> list[bool]:
+        ids, debits, credits = self._books.accounts.ids, rows["debit"], rows["credit"]
+        shown = {one for one in dict.fromkeys(debits + credits) if is_shown(ids[one], prefix) or ids[one] == ACTS}
+        sides = zip(debits, credits, rows["flags"], strict=True)
+        return [debit in shown or credit in shown or flags == NOTE for debit, credit, flags in sides]
+
+    def _next_account_row(self, at: Position) -> int:
+        """No account comes before this row."""
+        accounts, switch = self._books.accounts, self._switch
+        if at.account == len(accounts):
+            return self.extent.row
+        return accounts.first_rows[at.account] if switch is not None and at.account >= switch.account else at.row
+
+    def _is_account_next(self, at: Position, chains: _Chains | None) -> bool:
+        """chains: the next rows; None at the end."""
+        accounts, account = self._books.accounts, at.account
+        if account == len(accounts):
+            return False
+        if self._switch is not None and at.row >= self._switch.row:
+            return accounts.first_rows[account] <= at.row
+        if self._switch is not None and account >= self._switch.account:
+            return False
+        if account and accounts.flags[account - 1] & _LINKED:
+            return True
+        is_dated = not accounts.flags[account] & _IMPORTED_ACCOUNT and not accounts.ids[account].startswith(OWN)
+        for row in chains.between(at.row, chains.end_of(at.row)).rows() if chains else ():
+            named, time = max(row.movement.debit, row.movement.credit), row.movement.timestamp
+            if accounts.ids[row.movement.debit] == ACTS:
+                act = RecordedAct.of(row.movement.id, row.movement.reference)
+                named, time = max(named, accounts.rows.get(act.account_id, 0)), act.time
+            if account <= named or (is_dated and accounts.created_at[account] < time):
+                return True
+        return False
+
+
+def _links(rows: BalancedColumns) -> list[bool]:
+    """For each, whether the next row belongs with it. The note of a transaction follows its last leg."""
+    flags, transactions = rows["flags"], rows["transaction_id"]
+    if not any(flags) and not any(transactions):
+        return [False] * len(rows)
+    return [bool(bits & _LINKED or (id_ and bits != NOTE)) for bits, id_ in zip(flags, transactions, strict=True)]
+
+
+class _Page:
+    """A page being filled. at: after the last event, shown or not. size: the characters of metadata in it."""
+
+    def __init__(self, changes: Changes, at: Position, *, lineage: str, prefix: str) -> None:
+        self._accounts, self._history, self._queries = changes._books.accounts, changes._history, changes._queries
+        self._first_row, self._lineage, self._prefix = changes.start.row, lineage, prefix
+        self._changes = changes
+        self.at, self.size = at, 0
+        self.items: list[Change] = []
+        self.columns: list[TransferColumns] = []
+        self._packed_count = 0
+
+    @property
+    def count(self) -> int:
+        return len(self.items) + self._packed_count
+
+    @property
+    def cursor(self) -> str:
+        return f"{self._lineage}-{self.at.row}-{self.at.account}"
+
+    @property
+    def _sequence(self) -> int:
+        return self.at.row - self._first_row + self.at.account
+
+    def add_accounts(self) -> Slices[None]:
+        """Adds the next account, and the rest of its chain."""
+        accounts, is_linked = self._accounts, True
+        while is_linked:
+            account = self.at.account
+            self.at, is_linked = Position(self.at.row, account + 1), bool(accounts.flags[account] & _LINKED)
+            if is_shown(accounts.ids[account], self._prefix):
+                self.items.append(self._opening(account, is_linked=is_linked))
+                self.size += len(accounts.first_metadata[account])
+            if not self.at.account % EVENTS_PER_SLICE:
+                yield
+        self._end_chain()
+
+    def reach(self, chains: _Chains, room: int, since: int) -> int:
+        """The row before which to stop, with room for so many more events."""
+        start, columns = self.at.row - chains.first, chains.columns
+        if since:
+            # Whole chains that are too early, or else one. Notes and acts may be younger than their rows say.
+            acts, early = self._accounts.rows.get(ACTS), start
+            times, flags, debits = columns["timestamp"], columns["flags"], columns["debit"]
+            while early < len(times) and times[early] < since and flags[early] != NOTE and debits[early] != acts:
+                early += 1
+            whole = bisect_right(chains.ends, chains.first + early)
+            return chains.ends[whole - 1] if whole else self.at.row
+        if self._prefix:
+            # Only the rows that it may see take room.
+            shown = compress(range(1, len(columns) + 1), chains.are_shown[start:])
+            room = next(islice(shown, room - 1, None), len(columns))
+        sizes = [*accumulate(map(len, columns["metadata"][start : start + room]))]
+        if EXPIRY in columns["flags"][start : start + room]:
+            room = min(room, _HEAVY_ROWS)  # They bring the metadata of their holds.
+        return self.at.row + min(room, bisect_left(sizes, METADATA_PER_PAGE_MAX - self.size) + 1)
+
+    def add_rows(self, chains: _Chains, last: int, *, packs: bool) -> Slices[None]:
+        """Adds those before this row, which ends a chain. packs: they may go into `columns`."""
+        count, before = len(self.items), self._sequence - self.at.row + 1
+        while self.at.row < last:
+            stop = min(last, self.at.row + EVENTS_PER_SLICE)
+            rows = chains.between(self.at.row, stop)
+            if self._prefix:
+                are_shown = chains.are_shown[self.at.row - chains.first : stop - chains.first]
+                rows = BalancedColumns([*compress(cells, are_shown)] for cells in rows.all)
+            if packs and len(rows) >= _PACKED_ROWS_MIN and self._are_transfers(rows):
+                self.columns.append(self._moves(rows))
+                self._packed_count += len(rows)
+            else:
+                self.items += yield from self._events(rows)
+            self.size += sum(map(len, rows["metadata"]))
+            self.at = Position(stop, self.at.account)
+            if stop < last:
+                yield
+        if self._prefix:
+            ends = [chains.end_of(change.sequence - before) for change in self.items[count:]]
+            for place, (end, following) in enumerate(pairwise([*ends, 0]), count):
+                if end != following and self.items[place].is_linked:
+                    self.items[place] = replace(self.items[place], is_linked=False)
+
+    def _are_transfers(self, rows: BalancedColumns) -> bool:
+        return {NOTE, EXPIRY}.isdisjoint(rows["flags"]) and self._accounts.rows.get(ACTS, -1) not in rows["debit"]
+
+    def _events(self, columns: BalancedColumns) -> Slices[list[Change]]:
+        moves, acts = self._moves(columns).changes(), self._accounts.rows.get(ACTS)
+        for move in moves if self._prefix else ():
+            for hidden in [name for name in move.balances if not is_shown(name, self._prefix)]:
+                del move.balances[hidden]
+        if self._are_transfers(columns):
+            return moves
+        rows, events = columns.rows(), list[Change | None]()
+        expired = [row.movement.target_id for row in rows if row.movement.flags == EXPIRY]
+        holds = {hold.row: hold for hold in (yield from self._history.lookup(expired)) if hold} if expired else {}
+        for place, (row, move) in enumerate(zip((row.movement for row in rows), moves, strict=True)):
+            if row.flags == EXPIRY:
+                events.append(replace(move, transfer=self._queries.record_of(holds[row.link], "expired")))
+                self.size += len(holds[row.link].metadata)
+            elif row.flags != NOTE:
+                events.append(self._act(row, move) if row.debit == acts else move)
+            elif not row.id:
+                events.append(self._alteration(row, move))
+            elif row.link < self.at.row:  # It began in another slice, or the reader has resumed between two legs.
+                legs = yield from self._history.balanced_rows(row.link, row.row)
+                records = [self._queries.record_of(leg.movement, _KINDS[leg.movement.flags & KINDS][1]) for leg in legs]
+                events.append(self._transaction(row, move, legs, records))
+            else:
+                first = bisect_left(columns["row"], row.link)
+                records = [leg.transfer for leg in moves[first:place] if leg.transfer is not None]
+                events.append(self._transaction(row, move, rows[first:place], records))
+        return [event for event in events if event is not None]
+
+    def _end_chain(self) -> None:
+        """A reader that is not shown the last event of a chain must not wait for it."""
+        if self.items and self.items[-1].is_linked:
+            self.items[-1] = replace(self.items[-1], is_linked=False)
+
+    def _opening(self, account: int, *, is_linked: bool) -> Change:
+        now = self._accounts.record(account)
+        record: AccountRecord = replace(
+            now,
+            overdraft_limit=self._accounts.first_limit(account),
+            status="closed" if now.flags & AccountFlag.CLOSED else "open",
+            debits_pending=0,
+            debits_posted=0,
+            credits_pending=0,
+            credits_posted=0,
+            metadata=pairs_of(self._accounts.first_metadata[account]),
+        )
+        return Change(
+            self._sequence,
+            self.cursor,
+            "account.opened",
+            now.created_at,
+            now.by,
+            balances={now.id: BalanceRecord(now.created_at, 0, 0, 0, 0)},
+            is_linked=is_linked,
+            account_id=now.id,
+            account=record,
+            currency=now.currency,
+        )
+
+    def _moves(self, rows: BalancedColumns) -> TransferColumns:
+        """The event of each row, if it is a transfer. For other rows it has the sequence and the cursor."""
+        names, currencies = self._accounts.ids, self._accounts.currencies
+        before, head, tail = self._sequence - self.at.row + 1, f"{self._lineage}-", f"-{self.at.account}"
+        return TransferColumns(
+            sequence=[row + before for row in rows["row"]],
+            cursor=[f"{head}{row + 1}{tail}" for row in rows["row"]],
+            kind=[_KINDS[bits & KINDS][0] for bits in rows["flags"]],
+            is_linked=_links(rows),
+            debit_account=[names[one] for one in rows["debit"]],
+            credit_account=[names[one] for one in rows["credit"]],
+            currency=[currencies[one] for one in rows["debit"]],
+            by=rows["caller"],
+            balances=rows.all[-8:],
+            **{name: rows[name] for name in _AS_STORED},
+        )
+
+    def _transaction(
+        self, note: Movement, move: Change, legs: Sequence[BalancedRow], records: Sequence[TransferRecord]
+    ) -> Change | None:
+        whole = transaction_of(note, legs, records, self._prefix)
+        if whole is None:
+            return None
+        return Change(
+            move.sequence,
+            move.cursor,
+            "transaction.made",
+            note.timestamp,
+            note.caller,
+            balances=whole.balances,
+            transaction=whole,
+        )
+
+    def _alteration(self, note: Movement, move: Change) -> Change | None:
+        account_id, found = self._accounts.ids[note.debit], details(note)
+        if not is_shown(account_id, self._prefix):
+            return None
+        return Change(
+            move.sequence,
+            move.cursor,
+            _NOTE_KINDS[NoteKind(note.code)],
+            found.time,
+            note.caller,
+            account_id=account_id,
+            currency=self._accounts.currencies[note.debit],
+            overdraft_limit=found.overdraft_limit if note.code == NoteKind.OVERDRAFT_LIMIT else None,
+            metadata=pairs_of(note.metadata) if note.code == NoteKind.METADATA else None,
+        )
+
+    def _act(self, row: Movement, move: Change) -> Change | None:
+        act = RecordedAct.of(row.id, row.reference)
+        change = Change(move.sequence, move.cursor, "admin.acted", act.time, act.by, act=act.what)
+        # Since the switch, a note has said the same.
+        switch = self._changes._switch
+        if not act.account_id or (switch is not None and row.row >= switch.row):
+            return None if self._prefix else change
+        verb, account_id, *limit = act.what.split(" ")
+        if not is_shown(account_id, self._prefix):
+            return None
+        currency, value = self._accounts.currencies[self._accounts.rows[account_id]], int(limit[0]) if limit else None
+        kind = _NOTE_KINDS[_VERBS[verb]]
+        return replace(change, kind=kind, account_id=account_id, currency=currency, overdraft_limit=value, act="")

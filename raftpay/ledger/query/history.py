@@ -1,0 +1,322 @@
+"""All rows there ever were: recent ones in memory, those below the base in the sealed history.
+
+A query that spans both asks one part first, then the other for what is still missing, so no answer, page or cursor
+depends on where the base is. queries.py calls this; ledger.py calls `recall` before it applies a command.
+"""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Final
+
+from msgspec import structs
+
+from raftpay.errors import StorageError
+from raftpay.ledger.query.recent import RecentHistory
+from raftpay.ledger.query.searching import search
+from raftpay.ledger.receipts import Refusal
+from raftpay.ledger.row import Movement
+from raftpay.ledger.rules import create_transactions
+from raftpay.ledger.sealed import (
+    AccountRow,
+    AccountRows,
+    BalancedColumns,
+    BalancedRow,
+    FailedId,
+    RowQuery,
+    SealedHistory,
+    Targeting,
+)
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.pendings import status_after
+from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, VOID
+from raftpay.ledger.types import Act, Command, CreateTransactions, CreateTransfers, Replay, SpendId
+
+# How many rows a query has in hand at once. Each may have 8 KiB of metadata.
+ROWS_PER_SLICE: Final = 256
+
+_id_of: Final = attrgetter("id")
+_target_id_of: Final = attrgetter("target_id")
+
+
+class NothingSealed:
+    """The sealed history of a ledger that keeps all rows in memory."""
+
+    segments: Final = 0
+
+    def may_contain(self, ids: Sequence[str], *, segments: int) -> Slices[list[str]]:
+        yield from ()
+        return []
+
+    def find(self, ids: Sequence[str]) -> Slices[Mapping[str, Movement | FailedId]]:
+        yield from ()
+        return {}
+
+    def targeting(self, rows: Sequence[int], *, end: int) -> Slices[Mapping[int, Targeting]]:
+        yield from ()
+        return {}
+
+    def end_before(self, time: int) -> Slices[int]:
+        yield from ()
+        return 0
+
+    def rows(self, query: RowQuery, currencies: Sequence[str]) -> Slices[Sequence[Movement]]:
+        yield from ()
+        return ()
+
+    def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
+        yield from ()
+        return BalancedColumns()
+
+    def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
+        yield from ()
+        return AccountRows((), 0, None)
+
+    def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
+        yield from ()
+        return None
+
+
+class History:
+    def __init__(self, books: Books, sealed: SealedHistory) -> None:
+        self._books = books
+        self._sealed = sealed
+        self._recent = RecentHistory(books)
+        self._recalled: dict[str, Movement | FailedId] = {}
+
+    # By id.
+
+    def recall(self, ids: Sequence[str], reversed_ids: Sequence[str] = ()) -> Slices[None]:
+        """Loads sealed rows for the next command's ids, and forgets those of the command before. No command may be
+        applied between two slices.
+
+        reversed_ids: those among them of transactions whose legs are needed too.
+        """
+        books, transfers = self._books, self._books.transfers
+        if self._recalled:
+            self._forget_recalled()
+        suspects = yield from self._sealed.may_contain(ids, segments=transfers.base_segment)
+        if not suspects:
+            return
+        self._recalled = yield from self._find_suspects(suspects)
+        for id_, found in self._recalled.items():
+            if isinstance(found, Movement):
+                transfers.recalled[id_] = found
+            else:
+                books.failed_ids[id_] = found.refusal
+        for note in filter(None, map(transfers.recalled.get, dict.fromkeys(reversed_ids))):
+            if note.flags == NOTE:
+                legs = yield from self.rows(RowQuery(note.link, note.row, note.row - note.link))
+                transfers.recalled_legs[note.id] = legs
+                transfers.recalled.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
+        if books.forgets and transfers.recalled:
+            yield from self._recall_outcomes([*transfers.recalled.values()])
+
+    def _forget_recalled(self) -> None:
+        books, transfers = self._books, self._books.transfers
+        for id_ in self._recalled:
+            books.failed_ids.pop(id_, None)
+        transfers.recalled.clear()
+        transfers.recalled_legs.clear()
+        transfers.reversed_amounts.recalled.clear()
+        books.pendings.recalled.clear()
+        self._recalled = {}
+
+    def _recall_outcomes(self, rows: Sequence[Movement]) -> Slices[None]:
+        """How these rows of dropped blocks have ended, or how much of them dropped blocks have sent back."""
+        books, holds = self._books, [row for row in rows if row.flags & PENDING]
+        books.pendings.recalled.update(
+            zip((hold.link for hold in holds), (yield from self.statuses(holds)), strict=True)
+        )
+        paid = [row.row for row in rows if not row.flags & (PENDING | VOID | NOTE)]
+        for row, reversals in (yield from self.targeting(paid)).items():
+            books.transfers.reversed_amounts.recalled[row] = reversals.amount
+
+    def statuses(self, holds: Sequence[Movement]) -> Slices[list[int]]:
+        """Of these pending transfers, as of the first slice."""
+        blocks, known = self._books.transfers.blocks[:], [self._books.pendings.try_status(hold.link) for hold in holds]
+        wanted = {hold.row for hold, status in zip(holds, known, strict=True) if status is None}
+        sealed = (yield from self.targeting(sorted(wanted))) if wanted else {}
+        flags = {row: ending.flags for row, ending in sealed.items()}
+        # A hold can leave memory before the row that ended it.
+        wanted -= flags.keys()
+        for block in blocks:
+            if wanted and not block.is_plain and not wanted.isdisjoint(block.links):
+                ended = {
+                    block.links[offset]: block.flags[offset] for offset in block.offsets_with(POST | VOID | EXPIRY)
+                }
+                flags.update((row, ended[row]) for row in wanted & ended.keys())
+                wanted -= ended.keys()
+            if wanted:
+                yield
+        return [status_after(flags[hold.row]) if one is None else one for hold, one in zip(holds, known, strict=True)]
+
+    def lookup(self, ids: Sequence[str]) -> Slices[list[Movement | None]]:
+        """The transfer of each id, or None. All answers are as of the last slice."""
+        transfers = self._books.transfers
+        older: dict[str, Movement | FailedId] = {}
+        losses = 0
+        while losses < transfers.dropped_blocks + transfers.remains.shrinks:
+            # Rows that leave memory during a read are searched in the next round.
+            losses = transfers.dropped_blocks + transfers.remains.shrinks
+            older |= yield from self._find_forgotten([id_ for id_ in ids if id_ and id_ not in older])
+        sealed = {id_: movement for id_, movement in older.items() if isinstance(movement, Movement)}
+        return [transfers.find(id_) or sealed.get(id_) for id_ in ids]
+
+    def visit(self, ids: Sequence[str], take: Callable[[Movement], None]) -> Slices[None]:
+        """Passes on what `lookup` would find, each row once, without having more than a slice of them in hand."""
+        missing = list(dict.fromkeys(ids))
+        if len(missing) > ROWS_PER_SLICE:
+            asked, missing = missing, []
+            for first in range(0, len(asked), ROWS_PER_SLICE):
+                part = asked[first : first + ROWS_PER_SLICE]
+                for id_, row in zip(part, (yield from self.lookup(part)), strict=True):
+                    missing.append(id_) if row is None else take(row)
+                yield
+        # A row never changes. So only what is missing must be looked up at one moment.
+        for row in filter(None, (yield from self.lookup(missing))):
+            take(row)
+
+    def refusals(self, ids: Sequence[str]) -> Slices[list[Refusal | None]]:
+        """Why each id was spent; None if it was not."""
+        books, found = self._books, dict[str, Refusal]()
+        dropped = -1
+        while dropped < books.transfers.dropped_blocks:
+            # Blocks dropped during a read are searched in the next round.
+            dropped = books.transfers.dropped_blocks
+            found.update((id_, books.failed_ids[id_]) for id_ in ids if id_ in books.failed_ids)
+            older = yield from self._find_forgotten([id_ for id_ in ids if id_ and id_ not in found])
+            found.update((id_, row.refusal) for id_, row in older.items() if isinstance(row, FailedId))
+        return list(map(found.get, ids))
+
+    def _find_forgotten(self, ids: Sequence[str]) -> Slices[dict[str, Movement | FailedId]]:
+        """What the sealed history has for these ids in dropped blocks."""
+        suspects = yield from self._sealed.may_contain(ids, segments=self._books.transfers.base_segment)
+        return (yield from self._find_suspects(suspects)) if suspects else {}
+
+    def _find_suspects(self, suspects: list[str]) -> Slices[dict[str, Movement | FailedId]]:
+        books, transfers = self._books, self._books.transfers
+        # Recalled ids do not count as known: the next command may forget them during this read.
+        known = (transfers.rows, books.failed_ids)
+        unknown = [
+            id_ for id_ in dict.fromkeys(suspects) if id_ in self._recalled or not any(id_ in table for table in known)
+        ]
+        first = transfers.blocks[0]
+        sealed = (yield from self._sealed.find(unknown)) if unknown else {}
+        return {
+            id_: found
+            for id_, found in sealed.items()
+            if (found.row < first.first if isinstance(found, Movement) else found.number < first.first_failed)
+        }
+
+    # By row.
+
+    def targeting(self, rows: Sequence[int]) -> Slices[Mapping[int, Targeting]]:
+        """For each of the rows, those that post, void, expire or reverse it, in the blocks that are dropped by now."""
+        return self._sealed.targeting(rows, end=self._books.transfers.blocks[0].first)
+
+    def rows_between(self, time_from: int, time_to: int) -> Slices[tuple[int, int]]:
+        """The rows [first, end) that may lie within these times."""
+        if self._books.transfers.is_overtaken:
+            return self._books.transfers.first_number, len(self._books.transfers)
+        return (yield from self._end_before(time_from)), (yield from self._end_before(time_to + 1))
+
+    def _end_before(self, time: int) -> Slices[int]:
+        base, first = self._books.transfers.base, self._books.transfers.first_number
+        if time <= 0:
+            return first
+        end = self._recent.end_before(time)
+        if end is not None:
+            return end
+        return first if base == first else min(base, (yield from self._sealed.end_before(time)))
+
+    def rows(self, query: RowQuery) -> Slices[list[Movement]]:
+        """The matching rows, sealed and recent."""
+        found: list[Movement] = []
+        for part, is_sealed in self._parts(query):
+            rest = structs.replace(part, limit=query.limit - len(found))
+            if rest.limit and is_sealed:
+                found.extend((yield from self._sealed.rows(rest, self._books.accounts.currencies)))
+            elif rest.limit and rest.is_keyed:
+                found.extend(islice(search(self._books, rest), rest.limit))
+            elif rest.limit:
+                found.extend(self._recent.rows(rest))
+        return found
+
+    def read_ahead(self, query: RowQuery) -> Slices[None]:
+        """query: keyed, and of sealed rows. An error is left to whoever needs them."""
+        with suppress(StorageError):
+            yield from self._sealed.rows(query, self._books.accounts.currencies)
+
+    def balanced_rows(self, first: int, last: int) -> Slices[Sequence[BalancedRow]]:
+        """All rows [first, last), expiries included."""
+        return (yield from self.balanced_columns(first, last)).rows()
+
+    def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
+        found = BalancedColumns()
+        for part, is_sealed in self._parts(RowQuery(first, last, last - first)):
+            if is_sealed:
+                found.extend((yield from self._sealed.balanced_columns(part.first, part.last)))
+            else:
+                found.extend(self._recent.balanced_columns(part.first, part.last))
+        return found
+
+    def _parts(self, query: RowQuery) -> Iterator[tuple[RowQuery, bool]]:
+        """Splits the query at the base, in the order of the answer. Yields each part, and whether it is for the sealed
+        history.
+
+        The base may move up before the next part is requested.
+        """
+        first, last = query.first, query.last
+        while first < last:
+            base = self._books.transfers.base
+            is_sealed = last <= base if query.newest_first else first < base
+            if query.newest_first:
+                begin, end = first if is_sealed else max(first, base), last
+                last = begin
+            else:
+                begin, end = first, min(last, base) if is_sealed else last
+                first = end
+            yield structs.replace(query, first=begin, last=end), is_sealed
+
+    # By account and row.
+
+    def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> Slices[AccountRows]:
+        """The account's matching rows, sealed and recent."""
+        found: list[AccountRow] = []
+        looked_at, next_row = 0, None
+        for part, is_sealed in self._parts(query):
+            rest = structs.replace(part, limit=query.limit - len(found))
+            room = looked_at_max - looked_at
+            if is_sealed:
+                answer = yield from self._sealed.account_rows(account, rest, looked_at_max=room)
+            else:
+                answer = self._recent.account_rows(account, rest, looked_at_max=room)
+            found.extend(answer.rows)
+            looked_at, next_row = looked_at + answer.looked_at, answer.next_row
+            if next_row is not None:
+                break
+        return AccountRows(found, looked_at, next_row)
+
+    def last_account_row(self, account: int, time: int) -> Slices[AccountRow | None]:
+        """The account's last row at or before `time`, expiries included."""
+        recent = self._recent.last_account_row(account, time=time)
+        base = self._books.transfers.base
+        if recent is not None or base == self._books.transfers.first_number:
+            return recent
+        return (yield from self._sealed.last_account_row(account, last=base, time=time))
+
+
+def ids_named_by(command: Command) -> Sequence[str]:
+    """The ids and targets of its transfers and transactions."""
+    steps = [step for request in command.requests if isinstance(request, Replay) for step in request.steps]
+    requests = [*command.requests, *(step.request for step in steps)]
+    others = [request.id for request in requests if isinstance(request, SpendId)]
+    others += [f"act {step.time}" for step in steps if isinstance(step.request, Act)]
+    batches = [request.events for request in requests if isinstance(request, CreateTransfers)]
+    events = list(chain.from_iterable(batches))
+    wholes = (request.events for request in requests if isinstance(request, CreateTransactions))
+    of_transactions = chain.from_iterable(map(create_transactions.ids_named_by, chain.from_iterable(wholes)))
+    return list(filter(None, chain(map(_id_of, events), map(_target_id_of, events), of_transactions, others)))

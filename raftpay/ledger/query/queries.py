@@ -1,0 +1,421 @@
+"""The queries on the books. They change nothing. ledger.py passes them on.
+
+A cursor is a letter for the kind of query, one for its direction, and the number of the row to continue from. A row
+keeps its number for ever, in memory and in the sealed history, so a cursor is valid on every node and stays so while
+new transfers arrive and old ones leave memory.
+"""
+
+import re
+from bisect import bisect_left
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, get_args
+
+from msgspec.structs import replace
+
+from raftpay.ledger.internal import OWN
+from raftpay.ledger.metadata import pairs_of
+from raftpay.ledger.notes import details
+from raftpay.ledger.query.account_index import AccountIndex
+from raftpay.ledger.query.history import ROWS_PER_SLICE, History
+from raftpay.ledger.receipts import Refusal
+from raftpay.ledger.records import (
+    QUERY_LIMIT_MAX,
+    AccountQuery,
+    AccountRecord,
+    AccountsQuery,
+    AccountStatus,
+    BalanceRecord,
+    CurrencyTotals,
+    Direction,
+    Page,
+    PendingStatus,
+    TransactionRecord,
+    TransferQuery,
+    TransferRecord,
+)
+from raftpay.ledger.row import Movement
+from raftpay.ledger.rules.permissions import prefix_of
+from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, RowQuery
+from raftpay.ledger.slices import Answer, Slices
+from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.pendings import STATUS_NAMES
+from raftpay.ledger.tables.totals import trial_balance
+from raftpay.ledger.transfers import NOTE, PENDING
+from raftpay.ledger.types import TIME_MAX
+
+# How many rows a page may scan, matching or not, and how many transfers it may return: a few milliseconds each.
+ROWS_PER_PAGE_MAX: Final = 16_384
+TRANSFERS_PER_PAGE_MAX: Final = 2048
+# The same for a page of one account. Its rows may be far apart, and then each is read separately.
+ACCOUNT_ROWS_PER_PAGE_MAX: Final = 1024
+ACCOUNT_ITEMS_PER_PAGE_MAX: Final = 256
+# The range of rows, of all accounts, that such a page searches for its account: 64 segments of the usual size, because
+# a segment without any of its rows may still cost a read. Counted in rows, so that it is the same on every node.
+SPAN_PER_PAGE_MAX: Final = 64 * 131_072
+# A page ends once it has so many characters of metadata.
+METADATA_PER_PAGE_MAX: Final = 512 * 1024
+
+_CURSOR: Final = re.compile(r"([ath])([on])([0-9]{1,19})")
+_ACCOUNTS, _TRANSFERS, _HISTORY = "a", "t", "h"
+
+
+def check_limit(limit: int) -> None:
+    """Raises ValueError unless the limit is 1 to QUERY_LIMIT_MAX."""
+    if not 1 <= limit <= QUERY_LIMIT_MAX:
+        raise ValueError(f"limit: found {limit}, expected 1 to {QUERY_LIMIT_MAX}; use the page's cursor to get more")
+
+
+def read_cursor(cursor: str, kind: str, *, newest_first: bool) -> int | None:
+    """The row to continue from; None for a first page. Raises ValueError for a cursor from another query."""
+    if not cursor:
+        return None
+    match = _CURSOR.fullmatch(cursor)
+    if match is None or match[1] != kind or match[2] != _order(newest_first=newest_first):
+        raise ValueError(
+            f"cursor: found {cursor!r}, expected one from an earlier page of the same query; leave it empty to start"
+        )
+    return int(match[3])
+
+
+def write_cursor(kind: str, row: int | None, *, newest_first: bool) -> str:
+    """The cursor that continues from the row; empty for None."""
+    return "" if row is None else f"{kind}{_order(newest_first=newest_first)}{row}"
+
+
+def _order(*, newest_first: bool) -> str:
+    return "n" if newest_first else "o"
+
+
+def _resumed(span: tuple[int, int], cursor: int | None, *, newest_first: bool) -> tuple[int, int]:
+    """What the cursor leaves of the rows [first, last)."""
+    first, last = span
+    if cursor is None:
+        return span
+    return (first, min(last, cursor + 1)) if newest_first else (max(first, cursor), last)
+
+
+def _page_of(span: tuple[int, int], size: int, *, newest_first: bool) -> tuple[tuple[int, int], int | None]:
+    """The part of the rows [first, last) that one page scans, and the row to continue from; None at the end."""
+    first, last = span
+    if last - first <= size:
+        return span, None
+    return ((last - size, last), last - size - 1) if newest_first else ((first, first + size), first + size)
+
+
+def _row_query(query: TransferQuery, span: tuple[int, int], limit: int) -> tuple[RowQuery, int | None]:
+    """The rows that one page looks at, and the row to continue from if there are fewer than their limit."""
+    if query.reference or query.metadata:
+        # By one key alone, so that the work is bounded however few of its rows match the rest.
+        pair = None if query.reference else next(iter((query.metadata or {}).items()))
+        reference = query.reference or None
+        return RowQuery(*span, limit, newest_first=query.newest_first, reference=reference, metadata=pair), None
+    (first, last), rest = _page_of(span, ROWS_PER_PAGE_MAX, newest_first=query.newest_first)
+    return RowQuery(
+        first,
+        last,
+        limit,
+        newest_first=query.newest_first,
+        code=query.code,
+        reference=query.reference,
+        currency=query.currency,
+        time_from=query.time_from,
+        time_to=query.time_to,
+    ), rest
+
+
+def _has_second_key(query: TransferQuery) -> bool:
+    """Whether it is a search whose index may give rows that do not match."""
+    others = (query.reference is not None) + len(query.metadata or ()) - 1
+    return bool(query.reference or query.metadata) and bool(
+        others or query.code is not None or query.currency is not None
+    )
+
+
+def _has_pairs(text: str, pairs: Mapping[str, str] | None) -> bool:
+    return not pairs or pairs.items() <= pairs_of(text).items()
+
+
+def is_shown(account_id: str, prefix: str) -> bool:
+    """Whether a caller who is limited to this prefix may see the account. prefix: "" for no limit."""
+    return not prefix or (account_id.startswith(prefix) and not account_id.startswith(OWN))
+
+
+class Queries:
+    """Holds no state of the ledger. What may take longer than applying a full batch comes in slices."""
+
+    def __init__(self, books: Books, history: History) -> None:
+        self._books = books
+        self._all = history
+        self._index = AccountIndex(books.accounts)
+
+    def lookup_accounts(self, ids: Sequence[str]) -> list[AccountRecord | None]:
+        accounts = self._books.accounts
+        rows = map(accounts.rows.get, ids)
+        return [None if row is None else accounts.record(row) for row in rows]
+
+    def lookup_transfers(
+        self, ids: Sequence[str], keep: Callable[[TransferRecord], TransferRecord | None] = lambda record: record
+    ) -> Slices[list[TransferRecord | None]]:
+        """keep: what to return of a transfer, which has no status yet. Called as each is found, and may raise."""
+        found, holds = dict[str, TransferRecord](), list[Movement]()
+
+        def take(row: Movement) -> None:
+            # A transaction's id finds its note.
+            if row.flags != NOTE and (record := keep(self.record_of(row, ""))):
+                found[row.id] = record
+                if row.flags & PENDING:
+                    holds.append(replace(row, metadata=""))
+
+        yield from self._all.visit(ids, take)
+        for hold, status in zip(holds, (yield from self._all.statuses(holds)), strict=True):
+            found[hold.id] = replace(found[hold.id], pending_status=STATUS_NAMES[status])
+        return list(map(found.get, ids))
+
+    def lookup_transactions(self, ids: Sequence[str], prefix: str = "") -> Slices[list[TransactionRecord | None]]:
+        """prefix: of the accounts that the caller may see."""
+        return self.map_transactions(ids, prefix, lambda record: record)
+
+    def map_transactions(
+        self, ids: Sequence[str], prefix: str, keep: Callable[[TransactionRecord], Answer]
+    ) -> Slices[list[Answer | None]]:
+        """The same, with only one of them in hand at a time. keep: what to return of each; it may raise."""
+        found, spans = dict[str, Answer](), list[tuple[int, int]]()
+        yield from self._all.visit(ids, lambda row: spans.append((row.link, row.row)) if row.flags == NOTE else None)
+        for first, last in spans:
+            yield
+            *legs, note = yield from self._all.balanced_rows(first, last + 1)
+            records = yield from self._records([leg.movement for leg in legs])
+            if record := transaction_of(note.movement, legs, records, prefix):
+                found[record.id] = keep(record)
+        return list(map(found.get, ids))
+
+    def lookup_refusals(self, ids: Sequence[str], caller: str | None = None) -> Slices[list[int]]:
+        """The number of the result that spent each id; 0 if there is none. caller: if limited, as in `refusals`."""
+        refusals = yield from self.refusals(ids, prefix_of(caller or "", self._books.access))
+        return [0 if refusal is None else refusal.result for refusal in refusals]
+
+    def refusals(self, ids: Sequence[str], prefix: str = "") -> Slices[list[Refusal | None]]:
+        """Why each id was spent; None if it was not. prefix: only the refusals of callers with that prefix count."""
+        found, access = list[Refusal | None](), self._books.access
+        for first in range(0, len(ids), ROWS_PER_SLICE):
+            if first:
+                yield
+            found += yield from self._all.refusals(ids[first : first + ROWS_PER_SLICE])
+        return [one if one and prefix in ("", prefix_of(one.caller, access)) else None for one in found]
+
+    def failed_among(self, ids: Sequence[str]) -> Slices[set[str]]:
+        """Those of the ids that a refused transfer has spent."""
+        refusals = yield from self._all.refusals(ids)
+        return {id_ for id_, refusal in zip(ids, refusals, strict=True) if refusal is not None}
+
+    def account_transfers(self, query: AccountQuery) -> Slices[Page[TransferRecord]]:
+        answer, cursor = yield from self._account_rows(query, with_balances=False)
+        return Page((yield from self._records([row.movement for row in answer.rows])), cursor)
+
+    def account_balances(self, query: AccountQuery) -> Slices[Page[BalanceRecord]]:
+        answer, cursor = yield from self._account_rows(query, with_balances=True)
+        return Page([_balance(row) for row in answer.rows], cursor)
+
+    def balance_at(self, account_id: str, time: int) -> Slices[BalanceRecord | None]:
+        """None if there is no such account, or there was none yet at `time`."""
+        account = self._books.accounts.rows.get(account_id)
+        if account is None or time < self._books.accounts.created_at[account]:
+            return None
+        row = yield from self._all.last_account_row(account, time)
+        return BalanceRecord(self._books.accounts.created_at[account], 0, 0, 0, 0) if row is None else _balance(row)
+
+    def query_transfers(self, query: TransferQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
+        """prefix: of the accounts that the caller may see."""
+        check_limit(query.limit)
+        newest_first, limit = query.newest_first, min(query.limit, TRANSFERS_PER_PAGE_MAX)
+        cursor = read_cursor(query.cursor, _TRANSFERS, newest_first=newest_first)
+        span = yield from self._all.rows_between(query.time_from, query.time_to)
+        span = _resumed(span, cursor, newest_first=newest_first)
+        asked, rest = _row_query(query, span, TRANSFERS_PER_PAGE_MAX if prefix or _has_second_key(query) else limit)
+        found, last = yield from self._search(asked, query, prefix)
+        if last is not None:
+            next_row = last + (-1 if newest_first else 1)
+            rest = next_row if span[0] <= next_row < span[1] else None
+        return Page((yield from self._records(found)), write_cursor(_TRANSFERS, rest, newest_first=newest_first))
+
+    def _search(self, asked: RowQuery, query: TransferQuery, prefix: str) -> Slices[tuple[list[Movement], int | None]]:
+        """The matches of a page, and the last row that it has looked at if there may be more.
+
+        Rows that the caller may not see are counted apart, so that a cursor does not betray a few of them.
+        """
+        found, ids = list[Movement](), self._books.accounts.ids
+        looked_at = hidden = size = last = 0
+        part = replace(asked, limit=min(asked.limit, ROWS_PER_SLICE))
+        while True:
+            rows = yield from self._all.rows(part)
+            for row in rows:
+                if prefix and not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
+                    hidden += 1
+                elif len(found) == query.limit or size > METADATA_PER_PAGE_MAX:
+                    return found, last
+                else:
+                    looked_at, last = looked_at + 1, row.row
+                    if self._matches(row, query):
+                        found.append(row)
+                        size += len(row.metadata)
+                if asked.limit in (looked_at, hidden):
+                    return found, row.row
+            if len(rows) < part.limit:
+                return found, None
+            part = replace(part, last=rows[-1].row) if part.newest_first else replace(part, first=rows[-1].row + 1)
+            yield
+
+    def ahead_of(self, query: TransferQuery) -> Slices[None] | None:
+        """Reads what `query_transfers` is about to need of the sealed history, which never changes. None if nothing."""
+        if not (query.reference or query.metadata) or not self._books.transfers.base_segment:
+            return None
+        return self._all.read_ahead(_row_query(query, (0, self._books.transfers.base), 0)[0])
+
+    def _matches(self, row: Movement, query: TransferQuery) -> bool:
+        accounts = self._books.accounts
+        return (
+            query.reference in (None, row.reference)
+            and query.code in (None, row.code)
+            and query.currency in (None, accounts.currencies[row.debit])
+            and query.time_from <= row.timestamp <= query.time_to
+            and _has_pairs(row.metadata, query.metadata)
+        )
+
+    def list_accounts(self, query: AccountsQuery, *, is_limited: bool = False) -> Slices[Page[AccountRecord]]:
+        """is_limited: to the prefix of the query. The cursor of a search then tells nothing of other accounts."""
+        check_limit(query.limit)
+        if query.status is not None and query.status not in get_args(AccountStatus):
+            raise ValueError(f"status: found {query.status!r}, expected one of {', '.join(get_args(AccountStatus))}")
+        accounts = self._books.accounts
+        cursor = read_cursor(query.cursor, _ACCOUNTS, newest_first=False)
+        keys = [pair for pair in (query.metadata or {}).items() if pair[0]]
+        keys += [("", query.reference)] if query.reference else []
+        rows = (yield from self._index.rows(keys)) if keys else range(len(accounts))
+
+        def is_asked_for(row: int) -> bool:
+            return (
+                accounts.ids[row].startswith(query.prefix)
+                and (query.currency is None or accounts.currencies[row] == query.currency)
+                and (query.status is None or accounts.status(row) == query.status)
+                and (query.reference is None or accounts.references[row] == query.reference)
+                and (not query.metadata or _has_pairs(accounts.metadata_of(row), query.metadata))
+            )
+
+        if keys and is_limited:
+            candidates, matches = rows[bisect_left(rows, cursor or 0) :], list[int]()
+            for first in range(0, len(candidates), ROWS_PER_SLICE):
+                matches += filter(is_asked_for, candidates[first : first + ROWS_PER_SLICE])
+                if len(matches) > query.limit:
+                    break
+                yield
+            rows = matches
+        found: list[int] = []
+        place, size = bisect_left(rows, cursor or 0), 0
+        for row in rows[place : place + (TRANSFERS_PER_PAGE_MAX if keys else ROWS_PER_PAGE_MAX)]:
+            place += 1
+            if is_asked_for(row):
+                found.append(row)
+                size += len(accounts.metadata_of(row))
+                if len(found) == query.limit or size > METADATA_PER_PAGE_MAX:
+                    break
+        cursor_behind = write_cursor(_ACCOUNTS, rows[place] if place < len(rows) else None, newest_first=False)
+        return Page([accounts.record(row) for row in found], cursor_behind)
+
+    def trial_balance(self) -> Slices[list[CurrencyTotals]]:
+        return trial_balance(self._books.accounts, self._books.transfers)
+
+    def _account_rows(self, query: AccountQuery, *, with_balances: bool) -> Slices[tuple[AccountRows, str]]:
+        """The rows that a page shows, and the cursor after them."""
+        check_limit(query.limit)
+        if query.direction not in get_args(Direction):
+            raise ValueError(f"direction: found {query.direction!r}, expected 'debit', 'credit' or '' for both")
+        newest_first = query.newest_first
+        cursor = read_cursor(query.cursor, _HISTORY, newest_first=newest_first)
+        account = self._books.accounts.rows.get(query.account_id)
+        if account is None:
+            return AccountRows((), 0, None), ""
+        first = yield from self._behind(account, query.time_from - 1)
+        last = yield from self._behind(account, query.time_to)
+        span = _resumed((first, last), cursor, newest_first=newest_first)
+        (first, last), rest = _page_of(span, SPAN_PER_PAGE_MAX, newest_first=newest_first)
+        answer = yield from self._all.account_rows(
+            account,
+            RowQuery(
+                first,
+                last,
+                min(query.limit, ACCOUNT_ITEMS_PER_PAGE_MAX),
+                newest_first=newest_first,
+                code=query.code,
+                direction=query.direction,
+                time_from=query.time_from,
+                time_to=query.time_to,
+                with_balances=with_balances,
+            ),
+            looked_at_max=ACCOUNT_ROWS_PER_PAGE_MAX,
+        )
+        next_row = rest if answer.next_row is None else answer.next_row
+        return answer, write_cursor(_HISTORY, next_row, newest_first=newest_first)
+
+    def _behind(self, account: int, time: int) -> Slices[int]:
+        """The row after the account's last one at or before `time`."""
+        transfers = self._books.transfers
+        if time < 0:
+            return transfers.first_number
+        if time >= TIME_MAX:
+            return len(transfers)
+        row = yield from self._all.last_account_row(account, time)
+        return transfers.first_number if row is None else row.movement.row + 1
+
+    def _records(self, rows: Sequence[Movement]) -> Slices[list[TransferRecord]]:
+        """With the present status of holds."""
+        statuses = iter((yield from self._all.statuses([row for row in rows if row.flags & PENDING])))
+        return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
+
+    def record_of(self, movement: Movement, status: PendingStatus) -> TransferRecord:
+        accounts = self._books.accounts
+        return TransferRecord(
+            id=movement.id,
+            debit_account=accounts.ids[movement.debit],
+            credit_account=accounts.ids[movement.credit],
+            amount=movement.amount,
+            currency=accounts.currencies[movement.debit],
+            code=movement.code,
+            reference=movement.reference,
+            flags=movement.flags,
+            target_id=movement.target_id,
+            timeout_s=movement.timeout_s,
+            timestamp=movement.timestamp,
+            pending_status=status,
+            metadata=pairs_of(movement.metadata),
+            by=movement.caller,
+            transaction_id=movement.transaction_id,
+        )
+
+
+def transaction_of(
+    note: Movement, legs: Sequence[BalancedRow], records: Sequence[TransferRecord], prefix: str
+) -> TransactionRecord | None:
+    """As a caller with this prefix sees it; None if he sees no leg. records: those of the legs."""
+    balances = {
+        account_id: BalanceRecord(note.timestamp, *after, record.id)
+        for leg, record in zip(legs, records, strict=True)
+        for account_id, after in ((record.debit_account, leg.debit), (record.credit_account, leg.credit))
+        if is_shown(account_id, prefix)
+    }
+    if not balances:
+        return None
+    found = details(note)
+    return TransactionRecord(
+        id=note.id,
+        legs=[record for record in records if record.debit_account in balances or record.credit_account in balances],
+        conditions=[condition for condition in found.conditions if is_shown(condition.account_id, prefix)],
+        metadata=pairs_of(note.metadata),
+        reverses=found.reverses,
+        timestamp=note.timestamp,
+        by=note.caller,
+        balances=balances,
+    )
+
+
+def _balance(row: AccountRow) -> BalanceRecord:
+    return BalanceRecord(row.movement.timestamp, *row.balances, transfer_id=row.movement.id)

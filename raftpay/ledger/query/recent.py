@@ -1,0 +1,158 @@
+"""Queries on the rows in memory, with the same interface as the sealed ones. history.py joins the two."""
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterator
+from typing import Final
+
+from raftpay.ledger.row import Movement
+from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedColumns, Balances, RowQuery
+from raftpay.ledger.tables.books import Books
+from raftpay.ledger.transfers import EXPIRY, NOTE, Block, balance_change
+
+_NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
+# Balances in the middle of an account's history are slow to find. So those at the end of a read are kept for the next:
+# for so many readers, of so many accounts, and for a read that begins within so many rows.
+_WALKS_MAX: Final = 4
+_WALK_ACCOUNTS_MAX: Final = 16_384
+_WALK_ROWS_MAX: Final = 2048
+
+
+class RecentHistory:
+    """Rows from the base on. The answers mean the same as in SealedHistory."""
+
+    def __init__(self, books: Books) -> None:
+        self._books = books
+        # A row, and the balances of some accounts before it.
+        self._walks: deque[tuple[int, dict[int, Balances]]] = deque(maxlen=_WALKS_MAX)
+
+    def end_before(self, time: int) -> int | None:
+        """The row after the last one with a timestamp before `time`; None if there is none. Requires ascending
+        timestamps.
+        """
+        transfers = self._books.transfers
+        for block in reversed(transfers.blocks):
+            end = block.first + bisect_left(block.timestamps, time)
+            if end > max(block.first, transfers.base):
+                return end
+        return None
+
+    def rows(self, query: RowQuery) -> list[Movement]:
+        found: list[Movement] = []
+        for block, offset in self._walk(query):
+            if len(found) == query.limit:
+                break
+            if self._is_wanted(query, block, offset):
+                found.append(block.movement(offset))
+        return found
+
+    def balanced_columns(self, first: int, last: int) -> BalancedColumns:
+        found, known = BalancedColumns(), self._known_before(first, min(_WALK_ROWS_MAX, 32 * (last - first)))
+        found["row"].extend(range(first, last))
+        for block, span in self._spans(first, last):
+            for cells, stored in zip(found.all[1:], block.all, strict=False):
+                cells.extend(stored[span])
+        balances: list[int] = []
+        for row, (debit, credit, flags, amount, reserved) in enumerate(self._moves(first, last), first):
+            if flags == NOTE:
+                balances += 2 * _NOT_ASKED_FOR
+                continue
+            pending, posted = balance_change(flags, amount, reserved) if flags else (0, amount)
+            b = known.get(debit)
+            b = known[debit] = (b[0] + pending, b[1] + posted, b[2], b[3]) if b else self._balances_after(debit, row)
+            balances += b
+            b = known.get(credit)
+            b = known[credit] = (b[0], b[1], b[2] + pending, b[3] + posted) if b else self._balances_after(credit, row)
+            balances += b
+        found.all[-8:] = [balances[place::8] for place in range(8)]
+        if len(known) <= _WALK_ACCOUNTS_MAX:
+            self._walks.append((last, known))
+        return found
+
+    def _known_before(self, row: int, distance_max: int) -> dict[int, Balances]:
+        """Takes the nearest walk, and moves it to this row."""
+        near = [(abs(at - row), n) for n, (at, _) in enumerate(self._walks) if at >= self._books.transfers.base]
+        if not near or min(near)[0] > distance_max:
+            return {}
+        at, known = self._walks[min(near)[1]]
+        del self._walks[min(near)[1]]
+        sign = 1 if at < row else -1
+        for debit, credit, flags, amount, reserved in self._moves(min(at, row), max(at, row)):
+            pending, posted = (0, 0) if flags == NOTE else balance_change(flags, sign * amount, sign * reserved)
+            if b := known.get(debit):
+                known[debit] = b[0] + pending, b[1] + posted, b[2], b[3]
+            if b := known.get(credit):
+                known[credit] = b[0], b[1], b[2] + pending, b[3] + posted
+        return known
+
+    def _spans(self, first: int, last: int) -> Iterator[tuple[Block, slice]]:
+        while first < last:
+            block = self._books.transfers.block_of(first)
+            yield block, slice(first - block.first, last - block.first)
+            first = block.end
+
+    def _moves(self, first: int, last: int) -> Iterator[tuple[int, ...]]:
+        for block, span in self._spans(first, last):
+            columns = block.debits, block.credits, block.flags, block.amounts, block.target_amounts
+            yield from zip(*(cells[span] for cells in columns), strict=True)
+
+    def _balances_after(self, account: int, row: int) -> Balances:
+        rows = self._books.histories.rows[account]
+        if rows[-1] != row:
+            return self._books.histories.balances_at(account, [bisect_left(rows, row)])[0]
+        dp, d, cp, c = self._books.accounts.balance_columns()
+        return dp[account], d[account], cp[account], c[account]
+
+    def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> AccountRows:
+        rows = self._books.histories.rows[account]
+        live = self._books.histories.first_live(account)
+        span = range(bisect_left(rows, query.first, live), bisect_left(rows, query.last, live))
+        walk = span[::-1] if query.newest_first else span
+        found: list[int] = []
+        looked_at = 0
+        places = self._books.transfers.places(rows[position] for position in walk[:looked_at_max])
+        if query.limit:
+            for block, offset in places:
+                looked_at += 1
+                side = {"debit": block.debits, "credit": block.credits}.get(query.direction)
+                if (side is None or side[offset] == account) and self._is_wanted(query, block, offset):
+                    found.append(walk[looked_at - 1])
+                    if len(found) == query.limit:
+                        break
+        rest = walk[looked_at:]
+        return AccountRows(self._shown(account, found, query), looked_at, rows[rest[0]] if rest else None)
+
+    def last_account_row(self, account: int, *, time: int) -> AccountRow | None:
+        position = self._books.histories.last_not_after(account, time)
+        if position is None:
+            return None
+        balances = self._books.histories.balances_at(account, [position])[0]
+        return AccountRow(self._movement(account, position), balances)
+
+    def _shown(self, account: int, positions: list[int], query: RowQuery) -> list[AccountRow]:
+        """The account's rows at these positions, which are in the order of the query."""
+        if not query.with_balances:
+            return [AccountRow(self._movement(account, position), _NOT_ASKED_FOR) for position in positions]
+        ascending = positions[::-1] if query.newest_first else positions
+        balances = self._books.histories.balances_at(account, ascending)
+        shown = [
+            AccountRow(self._movement(account, position), after)
+            for position, after in zip(ascending, balances, strict=True)
+        ]
+        return shown[::-1] if query.newest_first else shown
+
+    def _movement(self, account: int, position: int) -> Movement:
+        return self._books.transfers.movement(self._books.histories.rows[account][position])
+
+    def _walk(self, query: RowQuery) -> Iterator[tuple[Block, int]]:
+        rows = range(query.first, query.last)
+        return self._books.transfers.places(rows[::-1] if query.newest_first else rows)
+
+    def _is_wanted(self, query: RowQuery, block: Block, offset: int) -> bool:
+        return (
+            not block.flags[offset] & (EXPIRY | NOTE)
+            and (query.code is None or block.codes[offset] == query.code)
+            and (query.reference is None or block.references[offset] == query.reference)
+            and (query.currency is None or self._books.accounts.currencies[block.debits[offset]] == query.currency)
+            and query.time_from <= block.timestamps[offset] <= query.time_to
+        )

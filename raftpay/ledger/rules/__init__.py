@@ -1,0 +1,1 @@
+"""What each request may do to the tables, and its result."""

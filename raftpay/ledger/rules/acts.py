@@ -1,0 +1,77 @@
+"""Acts of people and programs known by name: what they change, and the record of who did what, when.
+
+The record is an account, so it is sealed, kept and queried like any other: each act is a transfer of amount 0, its
+reference says who and what. Its ids contain a space, which no request may use, so nobody else can write there.
+ledger.py calls this.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.ledger.internal import NO_CURRENCY
+from raftpay.ledger.results import AccessResult, OperatorResult, Result, SettingResult
+from raftpay.ledger.rules.operate import operate
+from raftpay.ledger.tables.books import Books
+from raftpay.ledger.types import ACTS, Access, Account, AccountFlag, Act, Operate, SetSetting, Transfer
+
+_OTHER_SIDE: Final = "raftpay people"
+
+
+def carry_out(books: Books, act: Act, time: int) -> Result:
+    """Makes the change and records the act, or returns why not. time: the act's, nanoseconds."""
+    if isinstance(act.change, Access):
+        known = books.access.get(act.change.name)
+        entry = act.change
+        if known is not None and not entry.role and books.switch is not None:
+            entry = replace(entry, accounts=known.accounts)
+        if known == entry:
+            return AccessResult.DONE  # sent again
+        if known is not None and entry.role:
+            return AccessResult.NAME_TAKEN
+        _set_access(books, entry)
+    elif isinstance(act.change, SetSetting):
+        if books.settings.values.get(act.change.key, b"") == act.change.value:
+            return SettingResult.DONE  # sent again
+        if refusal := books.settings.change(act.change):
+            return refusal
+    elif isinstance(act.change, Operate) and (result := operate(books, act.change, time)):
+        return result
+    _record(books, act, time)
+    return OperatorResult.DONE
+
+
+def withhold_later_rights(books: Books) -> None:
+    """For a ledger that skips version 4, which gave limited payers more rights than they were granted."""
+    for entry in list(books.access.values()):
+        if entry.accounts and entry.role == "payer":
+            _set_access(books, entry.without("capture", "metadata"))
+
+
+def _set_access(books: Books, entry: Access) -> None:
+    books.access[entry.name] = entry
+    if entry.withheld:
+        # With a setting there is no way back to a version whose nodes would not withhold it.
+        books.settings.put("access/withholds", b"yes")
+
+
+def _record(books: Books, act: Act, time: int) -> None:
+    """Enters the act, with its time in the id.
+
+    The entry itself is dated like the last one in the books. With a later date, the older accounts and transfers of
+    another ledger could not be imported after an act.
+    """
+    accounts, transfers = books.accounts, books.transfers
+    opened_at = accounts.created_at[-1] if accounts else 0
+    for account_id in (ACTS, _OTHER_SIDE):
+        if account_id not in accounts.rows:
+            books.open_account(Account(account_id, NO_CURRENCY, flags=AccountFlag.CLOSED), opened_at)
+    entry = Transfer(f"act {time}", ACTS, _OTHER_SIDE, 0, reference=f"{act.by} {act.what}")
+    books.enter(
+        entry,
+        debit=accounts.rows[ACTS],
+        credit=accounts.rows[_OTHER_SIDE],
+        amount=0,
+        timestamp=max(transfers.last_timestamp, transfers.last_expiry_at),
+        code=0,
+    )

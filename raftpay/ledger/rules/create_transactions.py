@@ -1,0 +1,205 @@
+"""Transactions: several transfers under one id, all or none. Since command version 4. ledger.py calls this.
+
+The legs are entered like a chain, by the rules of create_transfers.py but at one time, and a note with the id of the
+transaction follows them (notes.py). The compiled path (native/applying_rules.pxi) repeats the common case.
+
+1. Every refusal spends the id, unless the id is invalid or taken. The ids of the legs are not spent.
+2. A leg is always new: one whose id exists refuses the transaction, however alike the two are.
+3. A retry is compared with the rows. Its receipt is made from them too, later and in slices (service/receipts.py).
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from raftpay.ledger.metadata import is_metadata, pairs_of, text_of
+from raftpay.ledger.notes import Details, NoteKind, details
+from raftpay.ledger.receipts import AccountBalances, MovedLeg, Receipt
+from raftpay.ledger.results import CreateTransferResult
+from raftpay.ledger.row import Movement
+from raftpay.ledger.rules.batches import LINKED
+from raftpay.ledger.rules.create_transfers import CREATED, TransferCreator
+from raftpay.ledger.rules.forms import is_id
+from raftpay.ledger.rules.permissions import is_visible
+from raftpay.ledger.tables.books import IMPORTED, Books
+from raftpay.ledger.tables.pendings import EXPIRED, VOIDED
+from raftpay.ledger.transfers import NOTE, PENDING, REVERSAL, VOID
+from raftpay.ledger.types import CONDITIONS_MAX, LEGS_MAX, SETTINGS_VERSION, Condition, Transaction, Transfer
+
+_R: Final = CreateTransferResult
+# A result, and the number from 1 of the leg or condition that it is about, or 0.
+_Verdict = tuple[CreateTransferResult, int]
+_PASSED: Final[_Verdict] = CREATED, 0
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+def leg_id(transaction_id: str, index: int) -> str:
+    """The id of a leg that has none of its own."""
+    return f"{transaction_id}/{index}"
+
+
+def ids_named_by(transaction: Transaction) -> Iterator[str]:
+    """The ids that it may look up; some may be empty. Only the ledger knows how many legs a reversal has."""
+    if not is_id(transaction.id):
+        return
+    yield from (transaction.id, transaction.reverses)
+    for index, leg in enumerate(transaction.legs):
+        yield from (leg.id or leg_id(transaction.id, index), leg.target_id)
+    if transaction.reverses:
+        yield from (leg_id(transaction.id, index) for index in range(LEGS_MAX))
+
+
+class TransactionCreator:
+    """Holds nothing but the books and the rules for a leg."""
+
+    def __init__(self, books: Books, legs: TransferCreator) -> None:
+        self._books, self._transfers, self._legs = books, books.transfers, legs
+
+    def create(self, event: Transaction, time: int) -> tuple[int, bytes]:
+        """Enters the transaction or refuses it. Returns the result and the encoded Receipt; none for a retry."""
+        books, transfers = self._books, self._transfers
+        if not is_id(event.id):
+            return _refused(_R.ID_INVALID)
+        if (found := transfers.find(event.id)) is not None:
+            result = self._compare(event, found)
+            return (int(result), b"") if result.is_ok else _refused(result)
+        if event.id in books.failed_ids:
+            return int(_R.ID_ALREADY_FAILED), b""
+        first, mark = len(transfers), self._legs.mark()
+        books.transaction_id = event.id
+        result, place = self._try(event, time)
+        books.transaction_id = ""
+        if result:
+            self._legs.take_back_to(mark)
+            books.record_failure(event.id, result, place)
+            return int(result), _encode(books.failed_ids[event.id].receipt())
+        legs = [transfers.movement(row) for row in range(first, len(transfers))]
+        found_details = Details(conditions=tuple(event.conditions), reverses=event.reverses)
+        metadata, target = text_of(event.metadata), transfers.find(event.reverses) if event.reverses else None
+        if target is not None and not metadata and self._legs.version >= SETTINGS_VERSION:
+            metadata = target.metadata  # as each leg has got its target's
+        books.note(NoteKind.TRANSACTION, legs[0].debit, found_details, metadata, (event.id, first))
+        return int(CREATED), _encode(self._receipt(legs))
+
+    def _try(self, event: Transaction, time: int) -> _Verdict:
+        """Enters the legs and checks the conditions. After a refusal the caller takes the legs back."""
+        if (verdict := _check_form(event))[0]:
+            return verdict
+        legs = event.legs
+        if event.reverses:
+            undone = self._legs_of(event.reverses)
+            if not (legs := self._undoing(undone)):
+                return _R.REVERSED_TRANSFER_NOT_POSTED if undone else _R.REVERSED_TRANSACTION_NOT_FOUND, 0
+        for place, leg in enumerate(completed(event.id, legs, event.metadata), start=1):
+            if leg.id == event.id or leg.id in self._books.failed_ids or self._transfers.find(leg.id) is not None:
+                return _R.LEG_ID_TAKEN, place
+            if result := self._legs.create(leg, time):
+                return result, place
+        verdicts = ((self._check(condition), place) for place, condition in enumerate(event.conditions, start=1))
+        return next((verdict for verdict in verdicts if verdict[0]), _PASSED)
+
+    def _undoing(self, legs: Sequence[Movement]) -> list[Transfer]:
+        """The legs that undo these. A void leaves nothing to undo, nor does a hold that is released or posted here."""
+        status, targets = self._books.pendings.status, {leg.target_id for leg in legs}
+        return [
+            Transfer("", "", "", None, flags=VOID if leg.flags & PENDING else REVERSAL, target_id=leg.id)
+            for leg in reversed(legs)
+            if not leg.flags & VOID
+            and not (leg.flags & PENDING and (leg.id in targets or status(leg.link) in (VOIDED, EXPIRED)))
+        ]
+
+    def _legs_of(self, transaction_id: str) -> list[Movement]:
+        """Those of a transaction that the command reverses; none if the caller may see none of them."""
+        transfers, note = self._transfers, self._transfers.find(transaction_id)
+        if note is None or note.flags != NOTE:
+            return []
+        if note.row < transfers.firsts[0]:
+            legs = transfers.recalled_legs[note.id]
+        else:
+            legs = [transfers.movement(row) for row in range(note.link, note.row)]
+        return legs if any(is_visible(self._books, leg) for leg in legs) else []
+
+    def _check(self, condition: Condition) -> CreateTransferResult:
+        accounts = self._books.accounts
+        row = accounts.rows.get(condition.account_id)
+        if row is None:
+            return _R.CONDITION_ACCOUNT_NOT_FOUND
+        least = most = accounts.credits_posted[row] - accounts.debits_posted[row]
+        if condition.with_holds:
+            least, most = least - accounts.debits_pending[row], most + accounts.credits_pending[row]
+        is_low = condition.balance_min is not None and least < condition.balance_min
+        is_high = condition.balance_max is not None and most > condition.balance_max
+        return _R.CONDITION_NOT_MET if is_low or is_high else CREATED
+
+    def _compare(self, event: Transaction, note: Movement) -> CreateTransferResult:
+        """How the event compares with the row that has its id."""
+        if note.flags != NOTE:
+            return _R.ID_BELONGS_TO_A_TRANSFER
+        known = details(note)
+        if event.reverses != known.reverses or len(event.legs) != (0 if known.reverses else note.row - note.link):
+            return _R.EXISTS_WITH_DIFFERENT_LEGS
+        if known.reverses and not self._legs_of(known.reverses):
+            return _R.EXISTS_WITH_DIFFERENT_LEGS  # The caller may not know of it.
+        shared = pairs_of(note.metadata)
+        has_other_metadata = bool(event.metadata) and event.metadata != shared
+        legs = zip(event.legs, completed(event.id, event.legs, shared), strict=True)
+        for row, (sent, leg) in enumerate(legs, start=note.link):
+            found = self._transfers.find(leg.id)
+            if found is None or found.row != row or _is_misplaced(sent) or sent.timestamp:
+                return _R.EXISTS_WITH_DIFFERENT_LEGS
+            result = self._legs.compare(leg if sent.metadata else replace(leg, metadata=None), found)
+            has_other_metadata |= result is _R.EXISTS_WITH_DIFFERENT_METADATA
+            if result not in (_R.EXISTS, _R.EXISTS_WITH_DIFFERENT_METADATA):
+                return _R.EXISTS_WITH_DIFFERENT_LEGS
+        if tuple(event.conditions) != known.conditions:
+            return _R.EXISTS_WITH_DIFFERENT_CONDITIONS
+        return _R.EXISTS_WITH_DIFFERENT_METADATA if has_other_metadata else _R.EXISTS
+
+    def _receipt(self, legs: Sequence[Movement]) -> Receipt:
+        accounts = self._books.accounts
+        ids, columns = accounts.ids, accounts.balance_columns()
+        touched = dict.fromkeys(account for leg in legs for account in (leg.debit, leg.credit))
+        return Receipt(
+            legs[0].timestamp,
+            tuple(MovedLeg(leg.id, ids[leg.debit], ids[leg.credit], leg.amount) for leg in legs),
+            tuple(AccountBalances(ids[account], *(column[account] for column in columns)) for account in touched),
+        )
+
+
+def _refused(result: CreateTransferResult) -> tuple[int, bytes]:
+    return int(result), _encode(Receipt(reason=int(result)))
+
+
+def _is_misplaced(leg: Transfer) -> bool:
+    return bool(leg.flags & (LINKED | IMPORTED))
+
+
+def _check_form(event: Transaction) -> _Verdict:
+    """What needs only the event itself. The form of each leg is checked in its turn."""
+    if not is_metadata(event.metadata):
+        return _R.METADATA_INVALID, 0
+    if bool(event.legs) == bool(event.reverses) or len(event.legs) > LEGS_MAX:
+        return _R.LEGS_INVALID, 0
+    for place, leg in enumerate(event.legs, start=1):
+        if _is_misplaced(leg) or leg.timestamp:
+            return _R.LEGS_INVALID if _is_misplaced(leg) else _R.TIMESTAMP_MUST_BE_ZERO, place
+    for place, condition in enumerate(event.conditions, start=1):
+        bounds = [bound for bound in (condition.balance_min, condition.balance_max) if bound is not None]
+        if place > CONDITIONS_MAX or not is_id(condition.account_id) or not bounds or bounds[0] > bounds[-1]:
+            return _R.CONDITION_INVALID, place
+    return _PASSED
+
+
+def completed(transaction_id: str, legs: Sequence[Transfer], shared: dict[str, str] | None) -> Iterable[Transfer]:
+    """The legs as they are entered: named, linked to the next one, and with the transaction's metadata."""
+    return (
+        replace(
+            leg,
+            id=leg.id or leg_id(transaction_id, index),
+            flags=leg.flags | LINKED * (index < len(legs) - 1),
+            metadata=(shared or {}) | (leg.metadata or {}),
+        )
+        for index, leg in enumerate(legs)
+    )

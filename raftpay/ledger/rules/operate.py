@@ -1,0 +1,68 @@
+"""Changes to one account: freeze, unfreeze, set the overdraft limit, change its metadata. Called by ledger.py.
+
+Since command version 4 each of them leaves a note (notes.py).
+"""
+
+from raftpay.ledger.metadata import is_metadata, pairs_of, text_of
+from raftpay.ledger.notes import Details, NoteKind
+from raftpay.ledger.results import OperatorResult
+from raftpay.ledger.rules.forms import is_amount
+from raftpay.ledger.tables.accounts import FROZEN, LIMITS_DEBITS, Accounts
+from raftpay.ledger.tables.books import Books
+from raftpay.ledger.types import Operate, OperatorAction, UpdateAccount
+
+
+def operate(books: Books, act: Operate, time: int) -> OperatorResult:
+    """Executes the action, or returns why not. Freezing a frozen account succeeds."""
+    accounts, limit = books.accounts, 0
+    row = accounts.rows.get(act.account_id)
+    if row is None:
+        return OperatorResult.ACCOUNT_NOT_FOUND
+    if act.action == OperatorAction.SET_OVERDRAFT_LIMIT:
+        limit = act.overdraft_limit
+        if result := _set_overdraft_limit(accounts, row, limit):
+            return result
+    elif act.action == OperatorAction.FREEZE:
+        accounts.guards[row] |= FROZEN
+    else:
+        assert act.action == OperatorAction.UNFREEZE
+        accounts.guards[row] &= ~FROZEN
+    if books.switch is not None:
+        books.note(NoteKind(act.action), row, Details(time, limit))
+    return OperatorResult.DONE
+
+
+def _set_overdraft_limit(accounts: Accounts, row: int, limit: int) -> OperatorResult:
+    if not is_amount(limit) or not accounts.guards[row] & LIMITS_DEBITS:
+        return OperatorResult.OVERDRAFT_LIMIT_INVALID
+    if accounts.debits_pending[row] + accounts.debits_posted[row] > accounts.credits_posted[row] + limit:
+        return OperatorResult.OVERDRAFT_LIMIT_BELOW_USE
+    accounts.first_limits.setdefault(row, accounts.limits[row])
+    accounts.limits[row] = limit
+    return OperatorResult.DONE
+
+
+def update_account(books: Books, update: UpdateAccount, time: int) -> OperatorResult:
+    """Changes the metadata, or returns why not. The limits apply to what would result."""
+    accounts = books.accounts
+    row = accounts.rows.get(update.account_id)
+    if row is None:
+        return OperatorResult.ACCOUNT_NOT_FOUND
+    merged = pairs_of(accounts.metadata_of(row)) | update.metadata
+    pairs = {key: value for key, value in merged.items() if value is not None}
+    if not is_metadata(pairs):
+        return OperatorResult.METADATA_INVALID
+    accounts.changed_metadata[row] = text = text_of(pairs)
+    accounts.stale[row] = None
+    books.note(NoteKind.METADATA, row, Details(time), text)
+    return OperatorResult.DONE
+
+
+def note_earlier_acts(books: Books, time: int) -> None:
+    """At the switch to version 4: notes for the freezes and limits that are in force, which may have left no row."""
+    accounts = books.accounts
+    for row in [row for row, guards in enumerate(accounts.guards) if guards & FROZEN]:
+        books.note(NoteKind.FREEZE, row, Details(time))
+    for row, first_limit in sorted(accounts.first_limits.items()):
+        if accounts.limits[row] != first_limit:
+            books.note(NoteKind.OVERDRAFT_LIMIT, row, Details(time, accounts.limits[row]))

@@ -1,0 +1,228 @@
+"""Replays: making again what a recovery has lost, in the names of those who made it. Since command version 5.
+
+reconcile/replaying.py plans the steps, and ledger.py calls this. Every step obeys the rules of its request, except:
+
+1. A step takes effect whole or not at all. A refusal spends no id, and no later step is tried.
+2. A balancing transfer moves its whole amount, or is refused.
+3. If a hold has expired since, its post becomes a plain transfer with the same id, and its void one of amount 0.
+4. An imported event keeps its timestamp if nothing later is in the ledger, and else is dated now, like all others.
+5. A note or an act keeps its old time, by which a later plan recognises it.
+6. Notes have no ids, so a replay does nothing if another has taken effect since it was planned.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.ledger.metadata import pairs_of, text_of
+from raftpay.ledger.notes import Details, NoteKind
+from raftpay.ledger.results import CreateAccountResult, CreateTransferResult
+from raftpay.ledger.row import Movement
+from raftpay.ledger.rules.acts import carry_out
+from raftpay.ledger.rules.batches import LINKED, Creator, EventT
+from raftpay.ledger.rules.create_accounts import AccountOpener
+from raftpay.ledger.rules.create_transactions import TransactionCreator
+from raftpay.ledger.rules.create_transfers import CREATED, TransferCreator
+from raftpay.ledger.rules.forms import is_id
+from raftpay.ledger.rules.operate import operate, update_account
+from raftpay.ledger.tables.books import IMPORTED, Books
+from raftpay.ledger.tables.pendings import expiry_of
+from raftpay.ledger.transfers import POST, VOID
+from raftpay.ledger.types import (
+    ID_LENGTH_MAX,
+    LEGS_MAX,
+    Account,
+    Act,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Operate,
+    Replay,
+    SetSetting,
+    SpendId,
+    Step,
+    Transaction,
+    Transfer,
+    TransferFlag,
+    UpdateAccount,
+)
+
+# Results besides those of the steps' requests: rule 6; a step that no ledger can have made; one dated in the future.
+STALE: Final = 255
+MALFORMED: Final = 254
+AHEAD: Final = 253
+
+_R: Final = CreateTransferResult
+_LAST_REPLAY: Final = "recovery/replayed"
+_ACT_LENGTH_MAX: Final = 1024
+
+
+def replay(books: Books, asked: Replay, time: int) -> list[int]:
+    """Returns a result for each timestamp that it uses. All are 0 but the first of the step at which it stopped."""
+    results = [0] * asked.weight
+    if int(books.settings.values.get(_LAST_REPLAY, b"0")) > asked.planned_at:
+        return [STALE] * len(results)
+    replayer, used = _Replayer(books), 0
+    for step in asked.steps:
+        if result := replayer.take(step, time + used):
+            results[used] = int(result)
+            break
+        used += step.weight
+    if used:
+        books.settings.put(_LAST_REPLAY, b"%d" % time)
+        books.serve(asked.by)
+        _record(books, Act(asked.by, f"reconcile {used} events"), time)
+    return results
+
+
+def _record(books: Books, act: Act, time: int) -> None:
+    if books.transfers.find(f"act {time}") is None:
+        carry_out(books, replace(act, change=None), time)
+
+
+def _is_well_formed(step: Step) -> bool:
+    """What the service or a batch checks of other requests, and the rules for one event do not."""
+    asked = step.request
+    if len(asked.by) > ID_LENGTH_MAX or not (asked.by.isascii() and asked.by.isprintable()):
+        return False
+    if isinstance(asked, CreateAccounts | CreateTransfers):
+        return [bool(event.flags & LINKED) for event in asked.events] == [True] * (len(asked.events) - 1) + [False]
+    if isinstance(asked, CreateTransactions):
+        return len(asked.events) == 1 and all(is_id(one.id) and is_id(one.reverses or one.id) for one in asked.events)
+    if isinstance(asked, SpendId):
+        return is_id(asked.id) and asked.result <= _R.CONDITION_NOT_MET and asked.place <= LEGS_MAX
+    if isinstance(asked, Act) and isinstance(asked.change, SetSetting) and not _is_unit(asked.change):
+        return False
+    return not isinstance(asked, Act) or (" " in asked.what and len(asked.what) <= _ACT_LENGTH_MAX)
+
+
+def _is_unit(change: SetSetting) -> bool:
+    """The only settings that come back. The others describe the old cluster."""
+    return change.key.startswith("unit/") and change.value.isdigit() and len(change.value) <= 2
+
+
+class _Replayer:
+    def __init__(self, books: Books) -> None:
+        self._books = books
+        self._accounts, self._transfers = _Accounts(books), _Transfers(books)
+        self._transactions = _Transactions(books, self._transfers)
+
+    def take(self, step: Step, time: int) -> int:
+        if not _is_well_formed(step):
+            return MALFORMED
+        if step.time >= time:
+            return AHEAD
+        last = time + step.weight - 1
+        # The sweep may be behind, and rule 3 needs the money that these reserve.
+        for target_id in dict.fromkeys(event.target_id for event in step.transfers if event.target_id):
+            if (hold := self._timed_hold(target_id)) and expiry_of(hold) <= last:
+                self._books.expire(hold, time)
+        self._books.serve(step.request.by)
+        if result := self._make(step, time):
+            return result
+        expired = set(step.expired)
+        for event in step.transfers:
+            if event.id in expired and (hold := self._timed_hold(event.id)):
+                self._books.expire(hold, last)
+        return CREATED
+
+    def _timed_hold(self, id_: str) -> Movement | None:
+        """If it is open, and has a timeout."""
+        hold = self._books.transfers.find(id_)
+        return hold if hold is not None and hold.timeout_s and self._books.pendings.is_open(hold.link) else None
+
+    def _make(self, step: Step, time: int) -> int:
+        books, asked = self._books, step.request
+        match asked:
+            case CreateAccounts():
+                return _chain(self._accounts, asked.events, time)
+            case CreateTransfers():
+                return _chain(self._transfers, asked.events, time)
+            case CreateTransactions():
+                return self._transactions.create_again(asked.events[0], time)
+            case Operate():
+                return operate(books, asked, step.time)
+            case UpdateAccount():
+                row = books.accounts.rows.get(asked.account_id)
+                removed = dict.fromkeys(() if row is None else pairs_of(books.accounts.metadata_of(row)))
+                return update_account(books, replace(asked, metadata=removed | asked.metadata), step.time)
+            case SpendId() if books.transfers.find(asked.id) is None:
+                books.record_failure(asked.id, asked.result, asked.place)
+            case Act() if books.transfers.find(f"act {step.time}") is None:
+                if result := carry_out(books, asked, step.time):
+                    return result
+                _record(books, asked, step.time)  # Also if it changes nothing now.
+        return CREATED
+
+
+def _chain(creator: Creator[EventT], events: Sequence[EventT], time: int) -> int:
+    mark = creator.mark()
+    for at, event in enumerate(events, start=time):
+        if result := creator.create(event, at):
+            creator.take_back_to(mark)
+            return result
+    return CREATED
+
+
+class _Accounts(AccountOpener):
+    def create(self, event: Account, time: int) -> CreateAccountResult:
+        last = max(self._books.accounts.created_at[-1:], default=0)
+        return super().create(event if last < event.timestamp < time else replace(event, timestamp=time), time)
+
+
+class _Transfers(TransferCreator):
+    """After a refusal the caller takes back what was entered."""
+
+    def create(self, event: Transfer, time: int) -> CreateTransferResult:
+        if event.flags & IMPORTED and not self._keeps_its_date(event, time):
+            event = replace(event, timestamp=time)
+        result = super().create(event, time)
+        if result is _R.PENDING_TRANSFER_EXPIRED:
+            return self._without_hold(event, time)
+        if not result and self._transfers.open.amounts[-1] != event.amount:
+            return _R.EXCEEDS_CREDITS if event.flags & TransferFlag.BALANCING_DEBIT else _R.EXCEEDS_DEBITS
+        return result
+
+    def _keeps_its_date(self, event: Transfer, time: int) -> bool:
+        rows = map(self._accounts.rows.get, (event.debit_account, event.credit_account))
+        opened_at = max((self._accounts.created_at[row] for row in rows if row is not None), default=0)
+        return opened_at < event.timestamp < time and not super()._regresses(event)
+
+    def _regresses(self, event: Transfer) -> bool:
+        """One that is dated now may share its time with an expiry."""
+        return False
+
+    def _discreet(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
+        """It is the operator who is told, not the maker."""
+        return result
+
+    def _without_hold(self, event: Transfer, time: int) -> CreateTransferResult:
+        plain, hold = replace(event, flags=event.flags & ~(POST | VOID), target_id=""), self._target(event)
+        assert hold is not None, "it has expired"
+        if event.flags & POST:
+            return super().create(plain, time)
+        # Unchecked, because a void also works on frozen and closed accounts.
+        self._books.enter(plain, debit=hold.debit, credit=hold.credit, amount=0, timestamp=time, code=event.code)
+        return CREATED
+
+
+class _Transactions(TransactionCreator):
+    def create_again(self, event: Transaction, time: int) -> int:
+        """event: has its legs even if it reverses another."""
+        books, transfers = self._books, self._transfers
+        if transfers.find(event.id) is not None:
+            return _R.EXISTS
+        if event.id in books.failed_ids:
+            return _R.ID_ALREADY_FAILED
+        first, mark = len(transfers), self._legs.mark()
+        books.transaction_id = event.id
+        result, _ = self._try(replace(event, reverses=""), time)
+        books.transaction_id = ""
+        if result:
+            self._legs.take_back_to(mark)
+        else:
+            found = Details(conditions=tuple(event.conditions), reverses=event.reverses)
+            account = transfers.movement(first).debit
+            books.note(NoteKind.TRANSACTION, account, found, text_of(event.metadata), (event.id, first))
+        return result

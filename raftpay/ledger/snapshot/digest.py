@@ -1,0 +1,219 @@
+"""The digest of the state: a hash of everything in the books that could differ between two nodes.
+
+Rows that never change again are hashed in blocks, each chained to the hash of the block before: accounts in blocks of a
+fixed number, movements and failed ids in the blocks that the window closes. So the digest depends neither on when it is
+requested nor on which blocks are still in memory. Mutable state (balances, guards, limits, statuses of pending
+transfers) is hashed in full on request. Applying a command pays only for hashing what it entered.
+
+Since command version 4 the statuses are left out, because old ones leave memory. They follow from the rows, as does the
+current metadata of an account.
+
+Nodes compare their books all the time and cannot hash a million balances each time. `sample` is for them: it covers
+everything hashed so far, and a rotating part of the mutable state.
+"""
+
+import sys
+from array import array
+from hashlib import blake2b, sha256
+from itertools import groupby
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from raftpay import native
+from raftpay.ledger.row import COLUMNS, FIRST_VERSION, TEXT, Column
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.books import Books
+from raftpay.ledger.transfers import Block
+
+# Accounts per block.
+ACCOUNTS_FOLDED: Final = 4096
+DIGEST_BYTES: Final = 32
+# Bytes hashed per slice: about a millisecond.
+_HASHED_BYTES: Final = 1 << 20
+# Accounts and pending transfers whose mutable state one sample hashes: about a millisecond.
+_SAMPLED_ACCOUNTS: Final = 16_384
+_SAMPLED_PENDINGS: Final = 262_144
+# In the order in which they are hashed: version by version, texts first.
+_DIGESTED: Final = sorted((c for c in COLUMNS if c.is_digested), key=lambda c: (c.since, c.type != TEXT))
+
+
+def packed(numbers: "array[int]") -> bytes:
+    """The numbers as little-endian bytes on every machine."""
+    if sys.byteorder == "big":
+        numbers = numbers[:]
+        numbers.byteswap()
+    return numbers.tobytes()
+
+
+def unpacked(typecode: str, data: bytes) -> "array[int]":
+    """The inverse of `packed`."""
+    numbers: array[int] = array(typecode, data)
+    if sys.byteorder == "big":
+        numbers.byteswap()
+    return numbers
+
+
+def packed_texts(texts: list[str]) -> bytes:
+    """The lengths, then the characters: two different lists never give the same bytes."""
+    if native.IS_COMPILED and isinstance(texts, native.Texts):
+        return texts.packed()
+    lengths = array("I", map(len, texts))
+    return packed(array("I", (len(texts),))) + packed(lengths) + "".join(texts).encode("utf-8", "surrogatepass")
+
+
+def runs_of(texts: list[str], first: int, last: int) -> tuple["array[int]", list[str]]:
+    """Of the texts [first, last): how long each run of equal ones is, and its text."""
+    if native.IS_COMPILED and isinstance(texts, native.Texts):
+        return texts.runs(first, last)
+    runs = [(sum(1 for _ in run), text) for text, run in groupby(texts[first:last])]
+    return array("i", [count for count, _ in runs]), [text for _, text in runs]
+
+
+class FoldState(Struct, frozen=True, array_like=True):
+    """How far the digest has come.
+
+    accounts: the hash of the first `folded` accounts.
+    history: the hash of all closed blocks.
+    """
+
+    accounts: bytes = bytes(DIGEST_BYTES)
+    folded: int = 0
+    history: bytes = bytes(DIGEST_BYTES)
+
+
+class StateDigest:
+    """state: where to continue."""
+
+    def __init__(self, books: Books, state: FoldState) -> None:
+        self._books = books
+        self._accounts, self._folded, self._history = state.accounts, state.folded, state.history
+
+    @property
+    def state(self) -> FoldState:
+        return FoldState(self._accounts, self._folded, self._history)
+
+    def fold_accounts(self) -> None:
+        """Hashes every full block of accounts. Only between commands: a chain may still be rolled back."""
+        while len(self._books.accounts) - self._folded >= ACCOUNTS_FOLDED:
+            end = self._folded + ACCOUNTS_FOLDED
+            self._accounts = _folded(self._accounts, self._pack_accounts(self._folded, end))
+            self._folded = end
+
+    def fold_block(self, block: Block) -> None:
+        """Hashes a block of movements that has just been closed."""
+        if self._books.switch is None:
+            self._history = _folded(self._history, _pack_block(block))
+        else:
+            # Processors have instructions for SHA-256, which make it twice as fast.
+            digest = sha256(self._history)
+            digest.update(_pack_block(block))
+            self._history = digest.digest()
+
+    def sample(self, turn: int) -> int:
+        """A digest (63 bits, above 0) of everything hashed so far and of part number `turn` of the mutable state.
+
+        With up to _SAMPLED_ACCOUNTS accounts every sample covers every balance. Nodes compare samples, so their content
+        may change only with the version of the peer protocol.
+        """
+        accounts, statuses = self._books.accounts, self._statuses
+        digest = blake2b(self._history + self._accounts + self._packed_access(), digest_size=8)
+        part = _part(turn, len(accounts), _SAMPLED_ACCOUNTS)
+        for column in (accounts.guards, accounts.limits, *accounts.balance_columns()):
+            digest.update(packed(column[part]))
+        digest.update(packed(statuses[_part(turn, len(statuses), _SAMPLED_PENDINGS)]))
+        return int.from_bytes(digest.digest(), "little") >> 1 or 1
+
+    @property
+    def turns(self) -> int:
+        """How many consecutive samples cover everything."""
+        accounts, pendings = len(self._books.accounts), len(self._statuses)
+        return max(1, -(-accounts // _SAMPLED_ACCOUNTS), -(-pendings // _SAMPLED_PENDINGS))
+
+    def hexdigest(self) -> Slices[str]:
+        """The digest as of the first slice: it copies the state, the other slices hash the copies."""
+        self.fold_accounts()
+        accounts, transfers = self._books.accounts, self._books.transfers
+        copies = [
+            self._accounts + self._history + self._packed_access(),
+            packed(array("Q", (len(accounts), len(transfers), transfers.failed_count))),
+            self._pack_accounts(self._folded, len(accounts)),
+            _pack_block(transfers.open),
+        ]
+        copies += map(packed, (accounts.guards, accounts.limits, *accounts.balance_columns(), self._statuses))
+        state = blake2b(digest_size=DIGEST_BYTES)
+        for copy in copies:
+            for first in range(0, len(copy), _HASHED_BYTES):
+                if first:
+                    yield
+                state.update(memoryview(copy)[first : first + _HASHED_BYTES])
+        return state.hexdigest()
+
+    @property
+    def _statuses(self) -> "array[int]":
+        """What is hashed of the pending transfers."""
+        switch, pendings = self._books.switch, self._books.pendings
+        return pendings.statuses if switch is None else array("q", (*switch, pendings.open_count))
+
+    def _packed_access(self) -> bytes:
+        """With the settings. Nothing for an empty list, so that digests of older logs do not change."""
+        access = self._books.access
+        return (msgpack.encode([*access.values()]) if access else b"") + self._books.settings.digest
+
+    def _pack_accounts(self, first: int, last: int) -> bytes:
+        accounts, later = self._books.accounts, list[bytes]()
+        if self._books.switch is not None and last > self._books.switch.account:
+            texts = accounts.callers[first:last], accounts.first_metadata[first:last]
+            later = [*map(packed_texts, texts), packed(accounts.first_rows[first:last])]
+        return b"".join(
+            (
+                packed_texts(accounts.ids[first:last]),
+                packed_texts(accounts.currencies[first:last]),
+                packed_texts(accounts.references[first:last]),
+                packed(accounts.codes[first:last]),
+                packed(accounts.flags[first:last]),
+                packed(accounts.created_at[first:last]),
+                packed(accounts.first_limits_of(first, last)),
+                *later,
+            )
+        )
+
+
+def _part(turn: int, count: int, size: int) -> slice:
+    """The part of a column of `count` cells whose turn it is."""
+    first = turn % max(1, -(-count // size)) * size
+    return slice(first, first + size)
+
+
+def _folded(state: bytes, block: bytes) -> bytes:
+    digest = blake2b(state, digest_size=DIGEST_BYTES)
+    digest.update(block)
+    return digest.digest()
+
+
+def _packed_links(block: Block) -> bytes:
+    """32-bit links while all rows and slots fit, so that digests of existing logs do not change."""
+    links = packed(block.links)
+    is_narrow = max(block.end, block.first_slot + len(block.pending_rows)) <= 2**31
+    if not is_narrow:
+        return links
+    # Usually no row has a link: then all bytes are equal.
+    return links[: len(links) // 2] if links == b"\xff" * len(links) else memoryview(links).cast("I")[::2].tobytes()
+
+
+def _packed_column(block: Block, column: Column) -> bytes:
+    cells = getattr(block, column.plural)
+    if column.type == TEXT and column.since > FIRST_VERSION:
+        counts, texts = runs_of(cells, 0, len(cells))
+        return packed_texts(texts) + packed(counts)
+    return (
+        packed_texts(cells) if column.type == TEXT else _packed_links(block) if cells is block.links else packed(cells)
+    )
+
+
+def _pack_block(block: Block) -> bytes:
+    """What identifies the block's rows and failed ids."""
+    version = block.version
+    ids, references, *others = (_packed_column(block, column) for column in _DIGESTED if column.since <= version)
+    refusals = msgpack.encode(block.refusals) if any(refusal.result for refusal in block.refusals) else b""
+    return b"".join((ids, references, packed_texts(block.failed), *others, refusals))

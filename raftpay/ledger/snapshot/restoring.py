@@ -1,0 +1,392 @@
+"""Reading an image back into books.
+
+Whatever can be derived (ids to rows, histories, balances at cuts, the queue of expiries) is derived again rather than
+trusted, and the rest is checked for consistency. Only ledger.py calls this.
+"""
+
+import sys
+from array import array
+from collections.abc import Iterable, Iterator, MutableSequence, Sequence
+from itertools import chain, compress, pairwise, repeat
+from operator import lt
+from typing import Final
+
+from msgspec import Struct
+
+from raftpay import native
+from raftpay.ledger.receipts import NO_REFUSAL
+from raftpay.ledger.row import Cells, Movement
+from raftpay.ledger.sealed import BalanceColumns
+from raftpay.ledger.slices import at_once
+from raftpay.ledger.snapshot.digest import FoldState, packed, unpacked
+from raftpay.ledger.snapshot.image_format import (
+    PART_ROWS,
+    AccessPart,
+    AccountsPart,
+    BlockHead,
+    FailedPart,
+    FirstLimitsPart,
+    Head,
+    Item,
+    MetadataPart,
+    MovementsPart,
+    OpenedPart,
+    OpeningPart,
+    Part,
+    RefusalsPart,
+    RemainsPart,
+    ReversedPart,
+    RunsPart,
+    SettingsPart,
+    StatusesPart,
+    SwitchPart,
+    read_image,
+    spans,
+)
+from raftpay.ledger.snapshot.window import Cut, WindowSizes
+from raftpay.ledger.tables import remains
+from raftpay.ledger.tables.accounts import Accounts
+from raftpay.ledger.tables.books import Books, Switch
+from raftpay.ledger.tables.id_rows import remember
+from raftpay.ledger.tables.pendings import EXPIRED, NANOSECONDS, PENDING_OPEN
+from raftpay.ledger.tables.totals import trial_balance
+from raftpay.ledger.transfers import PENDING, Block
+
+# For the lowest byte of flags.
+_IS_PENDING: Final = bytes(byte & PENDING for byte in range(256))
+
+
+class Restored(Struct, frozen=True):
+    """The content of an image. cuts: empty for new books."""
+
+    books: Books
+    fold: FoldState
+    cuts: list[Cut]
+    time: int
+
+
+def load(chunks: Iterable[bytes], sizes: WindowSizes) -> Restored:
+    """The state in the image. sizes: must be those that it was made with.
+
+    Raises ImageVersionError, and ValueError for bytes that are no image or whose parts contradict each other.
+    """
+    head, parts = read_image(chunks)
+    found = WindowSizes(*head.sizes)
+    if found != sizes:
+        raise ValueError(f"the ledger snapshot was made with {found}, expected {sizes}")
+    loading = _Loading(head)
+    for part in parts:
+        loading.add(part)
+    try:
+        return loading.finish()
+    except IndexError as error:
+        raise ValueError("the ledger snapshot is corrupt: a link points to a row that is not in it") from error
+    except OverflowError as error:
+        raise ValueError("the ledger snapshot is corrupt: a balance exceeds what an account can hold") from error
+
+
+class _Loading:
+    """Books under construction: collects the parts, then derives and checks everything."""
+
+    def __init__(self, head: Head) -> None:
+        self._head = head
+        self._books = Books(WindowSizes(*head.sizes).first_number)
+        self._blocks: list[Block] = []
+        self._remains: list[remains.Part] = []
+        # Of the last RunsPart, for the MovementsPart that follows.
+        self._later_texts: list[list[str]] = []
+        self._open_count = 0
+        self._opening: BalanceColumns = (array("q"), array("q"), array("q"), array("q"))
+
+    def add(self, part: Part) -> None:
+        books = self._books
+        if isinstance(part, AccountsPart):
+            _add_accounts(books.accounts, part)
+        elif isinstance(part, OpenedPart):
+            _complete_accounts(books.accounts, part)
+        elif isinstance(part, MetadataPart):
+            books.accounts.changed_metadata.update(part.pairs)
+        elif isinstance(part, SwitchPart):
+            books.switch, books.transfers.notes = Switch(part.row, part.account), part.notes
+            self._open_count = part.open_count
+        elif isinstance(part, RunsPart):
+            self._later_texts = [_expanded(unpacked("i", counts), texts) for counts, texts in part.columns]
+        elif isinstance(part, OpeningPart):
+            _extend(self._opening, part.balances, rows=len(part.balances[0]) // 8 if part.balances else 0)
+        elif isinstance(part, StatusesPart):
+            books.pendings.statuses.frombytes(part.statuses)
+        elif isinstance(part, FirstLimitsPart):
+            books.accounts.first_limits.update(part.pairs)
+        elif isinstance(part, ReversedPart):
+            books.transfers.reversed_amounts.update(part.pairs)
+        elif isinstance(part, AccessPart):
+            books.access.update((entry.name, entry) for entry in part.entries)
+        elif isinstance(part, SettingsPart):
+            for key, value in part.pairs:
+                books.settings.put(key, value)
+        elif isinstance(part, RemainsPart):
+            self._remains += [_kept(part.movements)] if part.movements else []
+        elif isinstance(part, BlockHead):
+            self._blocks.append(Block(part.first, part.first_slot, part.first_failed))
+        else:
+            self._add_to_block(part)
+
+    def _add_to_block(self, part: MovementsPart | FailedPart | RefusalsPart) -> None:
+        if not self._blocks:
+            raise ValueError("the ledger snapshot is corrupt: rows come before the first block")
+        block = self._blocks[-1]
+        if not isinstance(part, MovementsPart):
+            block.failed.extend(part.ids)
+            block.refusals.extend([NO_REFUSAL] * len(part.ids) if isinstance(part, FailedPart) else part.refusals)
+            if len(block.failed) != len(block.refusals):
+                raise ValueError("the ledger snapshot is corrupt: failed ids and their reasons differ in number")
+            return
+        version, all_texts, self._later_texts = self._head.version, [*part.texts, *self._later_texts], []
+        columns, rows = block.texts(version - 1), len(part.texts[0]) if part.texts else 0
+        if (found := list(map(len, all_texts))) != [rows] * len(columns):
+            raise ValueError(f"columns of the ledger snapshot have {found} texts, expected {len(columns)} of {rows}")
+        for column, texts in zip(columns, all_texts, strict=True):
+            column.extend(texts)
+        _extend(block.columns(version - 1), _widened(part.columns) if version == 2 else part.columns, rows=rows)
+        block.pad()
+
+    def finish(self) -> Restored:
+        """The books, once all parts have been added."""
+        head, books = self._head, self._books
+        books.transfers.last_timestamp, books.transfers.last_expiry_at = head.last_timestamp, head.last_expiry_at
+        books.transfers.is_overtaken, books.transfers.expiries = head.is_overtaken, head.expiries
+        books.volume = int(head.volume)
+        self._number_accounts()
+        self._join_blocks()
+        self._check_accounts_of_transfers()
+        self._check_pendings()
+        self._number_transfers()
+        self._check_cuts()
+        cuts = self._replay()
+        for line in at_once(trial_balance(books.accounts, books.transfers)):
+            if not line.is_balanced:
+                raise ValueError(f"debits and credits in {line.currency} differ: {line}")
+        return Restored(books, head.fold, cuts, head.time)
+
+    def _number_accounts(self) -> None:
+        accounts, head = self._books.accounts, self._head
+        accounts.rows.update((id_, row) for row, id_ in enumerate(accounts.ids))
+        if not len(accounts.rows) == len(accounts.ids) == head.accounts:
+            raise ValueError(
+                f"the ledger snapshot has {len(accounts.ids)} accounts with {len(accounts.rows)} distinct ids, "
+                f"its head says {head.accounts}"
+            )
+        if head.fold.folded > head.accounts:
+            raise ValueError("the ledger snapshot is corrupt: its digest covers more accounts than it has")
+        if accounts.names is not None:
+            # A million of them take longer than a command may.
+            accounts.names.update(accounts.ids)
+
+    def _join_blocks(self) -> None:
+        """Adds the blocks to the books, each starting where the one before ends, with the rows of their pending
+        transfers.
+        """
+        transfers, head = self._books.transfers, self._head
+        for block in self._blocks:
+            if block.is_plain:
+                continue
+            are_pending = _are_pending(block)
+            block.pending_rows.extend(compress(range(block.first, block.end), are_pending))
+            own = range(block.first_slot, block.first_slot + len(block.pending_rows))
+            if list(compress(block.links, are_pending)) != list(own):
+                raise ValueError(f"a row of the ledger snapshot, from {block.first} on, has the slot of another row")
+        for block, following in pairwise(self._blocks):
+            behind = block.next_block()
+            expected = (behind.first, behind.first_slot, behind.first_failed)
+            if (following.first, following.first_slot, following.first_failed) != expected:
+                raise ValueError(
+                    f"a block of the ledger snapshot starts at row {following.first}, expected {behind.first}"
+                )
+        if not self._blocks:
+            raise ValueError("the ledger snapshot has no block")
+        transfers.begin_with(self._blocks, dropped_blocks=head.dropped_blocks)
+        slots = transfers.open.first_slot + len(transfers.open.pending_rows) - transfers.first_number
+        pendings = self._books.pendings
+        if self._books.switch is not None:
+            self._books.forgets = True
+            transfers.reversed_amounts.begin_with(self._blocks)
+            pendings.slots[:] = array(
+                "q", chain(*(kept.cells.links for kept in self._remains), transfers.first_slots[:1])
+            )
+            pendings.statuses[:0] = array("B", bytes(len(pendings.slots) - 1))
+        found = (len(transfers), transfers.failed_count, slots, pendings.next_slot - transfers.first_number)
+        expected_counts = (head.movements, head.failed, head.pendings, head.pendings)
+        if found != expected_counts:
+            raise ValueError(f"the tables of the ledger snapshot have {found} rows, its head says {expected_counts}")
+
+    def _number_transfers(self) -> None:
+        books, transfers = self._books, self._books.transfers
+        count = sum(map(len, self._remains))
+        for part in self._remains:
+            transfers.rows.update(zip(part.cells.ids[:], part.rows, strict=True))
+        for block in self._blocks:
+            count += remember(transfers.rows, block)
+            books.failed_ids.update(zip(block.failed, block.refusals, strict=True))
+        failed_count = transfers.failed_count - self._blocks[0].first_failed
+        if len(transfers.rows) != count or len(books.failed_ids) != failed_count:
+            raise ValueError("the ledger snapshot has the same transfer id twice")
+
+    def _check_accounts_of_transfers(self) -> None:
+        size = len(self._books.accounts)
+        tables = (*self._blocks, *(part.cells for part in self._remains))
+        columns = (column for cells in tables for column in (cells.debits, cells.credits))
+        if any(column and not (min(column) >= 0 and max(column) < size) for column in columns):
+            raise ValueError("a transfer of the ledger snapshot names an account that is not in it")
+
+    def _check_pendings(self) -> None:
+        """Checks that exactly the open transfers from before the first block are there, and queues everything that can
+        expire.
+        """
+        pendings, transfers = self._books.pendings, self._books.transfers
+        # Not max(): with ten million slots it would hold the interpreter for a tenth of a second.
+        known = bytes(range(EXPIRED + 1))
+        parts = (pendings.statuses[first:last].tobytes() for first, last in spans(len(pendings.statuses)))
+        if any(part.translate(None, known) for part in parts):
+            raise ValueError("a pending transfer of the ledger snapshot has an unknown status")
+        first = self._blocks[0]
+        rows, slots = array("q"), array("q")
+        for kept in self._remains:
+            rows += kept.rows
+            slots += kept.cells.links
+        if self._books.forgets:
+            is_ascending = all(map(lt, pendings.slots, pendings.slots[1:]))
+            are_all = is_ascending and pendings.statuses.count(PENDING_OPEN) == self._open_count
+        else:
+            are_all = slots == array("q", pendings.open_slots(first.first_slot))
+        if (
+            not are_all
+            or not all(all(_are_pending(kept.cells)) for kept in self._remains)
+            or not all(row < following for row, following in pairwise(chain(rows, [first.first])))
+        ):
+            raise ValueError("the pending transfers kept in the ledger snapshot are not those that are open")
+        for kept in self._remains:
+            transfers.remains.add(kept)
+        pendings.requeue(self._expiries())
+
+    def _expiries(self) -> Iterator[tuple[int, int]]:
+        """The open slots that can expire, and when."""
+        for cells in (*(kept.cells for kept in self._remains), *(b for b in self._blocks if b.pending_rows)):
+            rows = zip(cells.links, cells.timestamps, cells.timeouts, strict=True)
+            for slot, timestamp, timeout_s in compress(rows, self._books.pendings.open_among(cells)):
+                if timeout_s:
+                    yield slot, timestamp + timeout_s * NANOSECONDS
+
+    def _check_cuts(self) -> None:
+        head = self._head
+        for number, cut in enumerate(head.cuts, start=head.cuts[0].number if head.cuts else 0):
+            place = cut.block - head.dropped_blocks
+            block = self._blocks[place] if 0 <= place < len(self._blocks) else None
+            if (
+                block is None
+                or (cut.number, cut.row, cut.failed) != (number, block.first, block.first_failed)
+                or cut.accounts > head.accounts
+            ):
+                raise ValueError(f"a cut of the ledger snapshot, at row {cut.row}, is not at the start of a block")
+        if not head.cuts or len(self._opening[0]) != head.cuts[0].accounts:
+            raise ValueError("the opening balances of the ledger snapshot are not those of its first cut")
+
+    def _replay(self) -> list[Cut]:
+        """Replays all rows from the opening balances; the result must equal the balances in the image.
+
+        Builds the histories and the balances at each cut on the way.
+        """
+        head, histories = self._head, self._books.histories
+        columns = self._books.accounts.balance_columns()
+        self._books.transfers.base = head.cuts[0].row
+        self._books.transfers.base_segment = head.cuts[0].number
+        histories.begin_with(self._opening)
+        # Comparing bytes is one operation, comparing numbers one per account.
+        final = [column.tobytes() for column in columns]
+        for column, opening in zip(columns, self._opening, strict=True):
+            column[:] = opening
+            column.frombytes(bytes(8 * (head.accounts - len(opening))))
+        for _ in range(head.accounts):
+            histories.open_account()
+        cuts: list[Cut] = []
+        waiting = head.cuts[::-1]
+        for number, block in enumerate(self._blocks, start=head.dropped_blocks):
+            if waiting and waiting[-1].block == number:
+                at = waiting.pop()
+                debits_pending, debits_posted, credits_pending, credits_posted = (c[: at.accounts] for c in columns)
+                balances = debits_pending, debits_posted, credits_pending, credits_posted
+                cuts.append(Cut(at.number, at.block, at.row, at.failed, at.accounts, at.time, balances))
+            if cuts and native.IS_COMPILED:
+                native.applying.replay(self._books, block)
+            elif cuts:
+                histories.replay(block)
+        if any(column.tobytes() != known for column, known in zip(columns, final, strict=True)):
+            raise ValueError("the ledger snapshot is corrupt: the account balances do not follow from the transfers")
+        return cuts
+
+
+def _are_pending(cells: Cells) -> bytes:
+    """For each row, a byte that is not 0 if it is a pending transfer."""
+    return packed(cells.flags)[::2].translate(_IS_PENDING)
+
+
+def _kept(pendings: Sequence[Movement]) -> remains.Part:
+    cells = Cells()
+    try:
+        cells.extend(pendings)
+        return remains.Part(array("q", [pending.row for pending in pendings]), cells)
+    except OverflowError as error:
+        raise ValueError("the ledger snapshot is corrupt: a number of a pending transfer is too large") from error
+
+
+def _add_accounts(accounts: Accounts, part: AccountsPart) -> None:
+    accounts.ids.extend(part.ids)
+    shared = accounts.shared_currencies
+    accounts.currencies.extend(shared.setdefault(currency, currency) for currency in part.currencies)
+    accounts.references.extend(part.references)
+    accounts.callers.extend([""] * len(part.ids))
+    accounts.first_metadata.extend([""] * len(part.ids))
+    accounts.first_rows.frombytes(bytes(8 * len(part.ids)))
+    columns = (accounts.codes, accounts.flags, accounts.guards, accounts.limits, accounts.created_at)
+    data = (part.codes, part.flags, part.guards, part.limits, part.created_at)
+    _extend((*columns, *accounts.balance_columns()), (*data, *part.balances), rows=len(part.ids))
+
+
+def _complete_accounts(accounts: Accounts, part: OpenedPart) -> None:
+    first_rows = unpacked("q", part.first_rows)
+    if not len(part.callers) == len(part.first_metadata) == len(first_rows):
+        raise ValueError("the ledger snapshot is corrupt: columns of its accounts differ in length")
+    _replace_last(accounts.callers, list(map(sys.intern, part.callers)))
+    _replace_last(accounts.first_metadata, part.first_metadata)
+    _replace_last(accounts.first_rows, first_rows)
+
+
+def _replace_last(column: MutableSequence[Item], cells: MutableSequence[Item]) -> None:
+    """Overwrites the defaults that the part before has left at the end of a column."""
+    if len(cells) > len(column):
+        raise ValueError(f"a part of the ledger snapshot completes {len(cells)} rows, but there are {len(column)}")
+    column[len(column) - len(cells) :] = cells
+
+
+def _expanded(counts: "array[int]", texts: list[str]) -> list[str]:
+    """The inverse of digest.runs_of."""
+    if len(counts) != len(texts) or min(counts, default=1) < 1 or sum(counts) > PART_ROWS:
+        raise ValueError("the ledger snapshot is corrupt: a column has runs of impossible lengths")
+    return list(chain.from_iterable(map(repeat, texts, counts)))
+
+
+def _widened(columns: list[bytes]) -> list[bytes]:
+    """Converts columns of version 2, whose links have 32 bits."""
+    *others, links, target_amounts, timeouts = columns
+    return [*others, packed(array("q", unpacked("i", links))), target_amounts, timeouts]
+
+
+def _extend(columns: Sequence["array[int]"], data: Sequence[bytes], *, rows: int) -> None:
+    """Appends its bytes to each column. They must be exactly `rows` cells."""
+    if len(columns) != len(data):
+        raise ValueError(f"a table of the ledger snapshot has {len(data)} columns, expected {len(columns)}")
+    for column, cells in zip(columns, data, strict=True):
+        if len(cells) != rows * column.itemsize:
+            raise ValueError(
+                f"a column of the ledger snapshot has {len(cells)} bytes, expected {rows} of {column.itemsize}"
+            )
+        column.extend(unpacked(column.typecode, cells))

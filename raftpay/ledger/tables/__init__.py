@@ -1,0 +1,1 @@
+"""The ledger's state in memory: accounts, rows, holds and settings."""

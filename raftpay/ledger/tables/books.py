@@ -1,0 +1,271 @@
+"""The books: all tables of the ledger, and the only Python code that moves balances.
+
+`enter` runs after every check has passed. `take_back_to` is its exact inverse, in reverse order: the movements
+themselves are the undo log of a chain. Neither refuses anything. create_transfers.py, create_accounts.py and the sweep
+decide, then call this; history.py, queries.py and digest.py read the tables. The compiled path does the same to
+the same tables (native/applying_books.pxi).
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from raftpay.ledger.metadata import text_of
+from raftpay.ledger.notes import Details, NoteKind, reference_for
+from raftpay.ledger.receipts import NO_REFUSAL, Refusal
+from raftpay.ledger.row import Movement
+from raftpay.ledger.tables.accounts import CLOSED, Accounts
+from raftpay.ledger.tables.histories import Histories
+from raftpay.ledger.tables.movements import Movements
+from raftpay.ledger.tables.pendings import EXPIRIES_PER_COMMAND_MAX, Pendings, status_after
+from raftpay.ledger.tables.settings import Settings
+from raftpay.ledger.transfers import EXPIRY, KINDS, NO_LINK, NOTE, PENDING, POST, REVERSAL, VOID, balance_change
+from raftpay.ledger.types import Access, Account, Transfer, TransferFlag
+
+CLOSING_DEBIT: Final = int(TransferFlag.CLOSING_DEBIT)
+CLOSING_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT)
+IMPORTED: Final = int(TransferFlag.IMPORTED)
+CLOSING: Final = CLOSING_DEBIT | CLOSING_CREDIT
+
+# The event behind an expiry row: no id, no reference, and no client sent it.
+_EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
+_STEPS_PER_PROGRESS: Final = 128
+
+
+class Switch(NamedTuple):
+    """Where command version 4 began: the next row and the next account at that moment."""
+
+    row: int
+    account: int
+
+
+class Books:
+    """Every table. Between commands debits equal credits in each currency, pending and posted alike.
+
+    access: by name, also those whose access was taken back.
+    failed_ids: ids of transfers refused because of the state at that moment: those of the blocks in memory, and older
+        ones recalled for the current command. Each with the reason.
+    switch: None until the first command of version 4. Before that nothing is stored that older releases do not store.
+    forgets: from the end of that command on, outcomes of holds and reversed amounts leave memory with their rows.
+    caller, prefix: who makes the request that is being applied, and the accounts that it is limited to; "" for none.
+    transaction_id: of the legs that are being entered.
+    volume: the sum of all amounts ever entered. Images have it.
+    """
+
+    __slots__ = (
+        "access",
+        "accounts",
+        "caller",
+        "failed_ids",
+        "forgets",
+        "histories",
+        "on_progress",
+        "pendings",
+        "prefix",
+        "settings",
+        "steps",
+        "switch",
+        "transaction_id",
+        "transfers",
+        "volume",
+    )
+
+    def __init__(self, first_number: int = 0) -> None:
+        self.access: dict[str, Access] = {}
+        self.settings = Settings()
+        self.accounts = Accounts()
+        self.transfers = Movements(first_number)
+        self.histories = Histories(self.accounts, self.transfers)
+        self.pendings = Pendings(first_number)
+        self.failed_ids: dict[str, Refusal] = {}
+        self.volume = 0
+        self.switch: Switch | None = None
+        self.forgets = False
+        self.caller = self.prefix = self.transaction_id = ""
+        self.steps = 0
+        self.on_progress: Callable[[], None] = lambda: None
+
+    def step(self) -> None:
+        """Counts an event that Python tries or compares. Neither the count nor the callback is part of the state."""
+        self.steps += 1
+        if not self.steps % _STEPS_PER_PROGRESS:
+            self.on_progress()
+
+    def serve(self, caller: str) -> None:
+        """Begins a request of this caller."""
+        self.caller = "" if self.switch is None else caller
+        entry = self.access.get(self.caller)
+        self.prefix = "" if entry is None else entry.accounts
+
+    def open_account(self, event: Account, created_at: int) -> None:
+        first_row = 0 if self.switch is None else len(self.transfers)
+        self.accounts.add(event, created_at, caller=self.caller, first_row=first_row)
+        self.histories.open_account()
+
+    def take_back_accounts_to(self, count: int) -> None:
+        """Undoes every opening after the first `count` accounts."""
+        while len(self.accounts) > count:
+            self.accounts.take_back()
+            self.histories.take_back_account()
+
+    def record_failure(self, transfer_id: str, result: int, place: int = 0) -> None:
+        """Spends the id. place: as in Refusal."""
+        if transfer_id not in self.failed_ids:
+            refusal = NO_REFUSAL if self.switch is None else Refusal(int(result), place, self.caller)
+            self.failed_ids[transfer_id] = refusal
+            self.transfers.open.failed.append(transfer_id)
+            self.transfers.open.refusals.append(refusal)
+
+    def enter(
+        self,
+        event: Transfer,
+        *,
+        debit: int,
+        credit: int,
+        amount: int,
+        timestamp: int,
+        code: int,
+        target: Movement | None = None,
+    ) -> None:
+        """Enters a transfer that has passed all checks, or an expiry. Cannot fail.
+
+        debit, credit: account rows. amount: what actually moves. target: the transfer being posted, voided, reversed or
+        expired.
+        """
+        transfers, accounts, flags = self.transfers, self.accounts, event.flags
+        block = transfers.open
+        row = block.first + len(block.ids)
+        link, target_id, target_amount = NO_LINK, "", 0
+        if flags & KINDS:
+            if target is not None:
+                target_id, target_amount = target.id, target.amount
+            link = self._note_kind(row, event, amount, timestamp, target)
+            self._move(debit, credit, balance_change(flags, amount, target_amount))
+        else:
+            accounts.debits_posted[debit] += amount
+            accounts.credits_posted[credit] += amount
+        if flags == EXPIRY:
+            transfers.expiries += 1
+            transfers.last_expiry_at = timestamp
+        else:
+            # Equal only for the record of acts, and for the legs of a transaction.
+            assert timestamp >= transfers.last_timestamp
+            transfers.rows[event.id] = row
+            transfers.last_timestamp = timestamp
+            if flags & IMPORTED and timestamp < transfers.last_expiry_at:
+                transfers.is_overtaken = True
+        block.ids.append(event.id)
+        block.references.append(event.reference)
+        block.target_ids.append(target_id)
+        block.debits.append(debit)
+        block.credits.append(credit)
+        block.amounts.append(amount)
+        block.timestamps.append(timestamp)
+        block.codes.append(code)
+        block.flags.append(flags)
+        block.links.append(link)
+        block.target_amounts.append(target_amount)
+        block.timeouts.append(event.timeout_s)
+        block.callers.append(self.caller)
+        block.metadata.append(text_of(event.metadata) or ("" if target is None or flags == EXPIRY else target.metadata))
+        block.transaction_ids.append(self.transaction_id)
+        block.pad()
+        self.volume += amount
+        if flags & CLOSING:
+            self._set_closed(flags, debit, credit, is_closed=True)
+        elif target is not None and flags & (VOID | EXPIRY):
+            self._set_closed(target.flags, debit, credit, is_closed=False)
+        self.histories.add(row, debit=debit, credit=credit)
+
+    def note(
+        self, kind: NoteKind, account: int, found: Details, metadata: str = "", of: tuple[str, int] = ("", NO_LINK)
+    ) -> None:
+        """Enters a note, which is never taken back. of: the id of a transaction and the row of its first leg."""
+        transfers, (id_, link) = self.transfers, of
+        row, timestamp = len(transfers), max(transfers.last_timestamp, transfers.last_expiry_at)
+        reference = reference_for(found)
+        note = Movement(row, id_, account, account, 0, timestamp, kind, NOTE, reference, link, "", 0, 0)
+        transfers.open.extend([replace(note, caller=self.caller, metadata=metadata)])
+        transfers.notes += 1
+        if id_:
+            transfers.rows[id_] = row
+
+    def _note_kind(self, row: int, event: Transfer, amount: int, timestamp: int, target: Movement | None) -> int:
+        """Applies the effects on other transfers. Returns the link of the new row."""
+        flags, transfers = event.flags, self.transfers
+        if flags & PENDING:
+            transfers.open.pending_rows.append(row)
+            return self.pendings.open(timestamp, event.timeout_s)
+        assert target is not None
+        if flags & REVERSAL:
+            transfers.reversed_amounts.add(target.row, amount)
+        else:
+            self.pendings.end(target.link, status_after(flags))
+            transfers.note_ended(target, 1)
+        return target.row
+
+    def _move(self, debit: int, credit: int, change: tuple[int, int]) -> None:
+        pending, posted = change
+        accounts = self.accounts
+        accounts.debits_pending[debit] += pending
+        accounts.credits_pending[credit] += pending
+        accounts.debits_posted[debit] += posted
+        accounts.credits_posted[credit] += posted
+
+    def _set_closed(self, flags: int, debit: int, credit: int, *, is_closed: bool) -> None:
+        """Closes the accounts that a pending transfer with these flags closes, or reopens them."""
+        guards = self.accounts.guards
+        for flag, account in ((CLOSING_DEBIT, debit), (CLOSING_CREDIT, credit)):
+            if flags & flag:
+                guards[account] = guards[account] | CLOSED if is_closed else guards[account] & ~CLOSED
+
+    def take_back_to(self, count: int, last_timestamp: int) -> None:
+        """Undoes every transfer after the first `count` movements. last_timestamp: its value at that point."""
+        while len(self.transfers) > count:
+            self._take_back()
+        self.transfers.last_timestamp = last_timestamp
+
+    def _take_back(self) -> None:
+        transfers = self.transfers
+        row = len(transfers) - 1
+        movement = transfers.movement(row)
+        flags, debit, credit = movement.flags, movement.debit, movement.credit
+        assert not flags & EXPIRY, "a sweep is not part of a chain"
+        self.histories.take_back(credit)
+        self.histories.take_back(debit)
+        if flags & CLOSING:
+            self._set_closed(flags, debit, credit, is_closed=False)
+        pending, posted = balance_change(flags, movement.amount, movement.target_amount)
+        self._move(debit, credit, (-pending, -posted))
+        self.volume -= movement.amount
+        if flags & PENDING:
+            self.pendings.take_back_open(movement)
+        elif flags & REVERSAL:
+            transfers.reversed_amounts.add(movement.link, -movement.amount)
+        elif flags & (POST | VOID):
+            self._take_back_settlement(movement)
+        transfers.pop()
+
+    def _take_back_settlement(self, settlement: Movement) -> None:
+        target = self.transfers.find(settlement.target_id)
+        assert target is not None, "its target was found in this command"
+        self.pendings.take_back_end(target.link)
+        self.transfers.note_ended(target, -1)
+        if settlement.flags & VOID:
+            self._set_closed(target.flags, target.debit, target.credit, is_closed=True)
+
+    def release_due(self, time: int) -> None:
+        """The sweep: expires what is due at `time`, oldest expiry first, up to a fixed number per command."""
+        for _ in range(EXPIRIES_PER_COMMAND_MAX):
+            first = self.pendings.deadlines.first()
+            if first is None or first[0] > time:
+                return
+            self.expire(self.transfers.open_pending(first[1]), time)
+
+    def expire(self, hold: Movement, time: int) -> None:
+        """Ends the current request: an expiry has no caller."""
+        self.serve("")
+        self.enter(
+            _EXPIRY_EVENT, debit=hold.debit, credit=hold.credit, amount=hold.amount, timestamp=time, code=0, target=hold
+        )

@@ -1,0 +1,173 @@
+"""The movements in memory: the blocks of the window, and what remains of dropped blocks.
+
+Rows are entered in the last block, the open one. They leave when their chain rolls back, or with their block once it is
+sealed. No rule lives here: create_transfers.py decides, books.py enters and rolls back, window.py closes and drops
+blocks, recent.py reads.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+
+from raftpay.ledger.row import Movement
+from raftpay.ledger.tables.id_rows import id_rows
+from raftpay.ledger.tables.remains import Remains
+from raftpay.ledger.tables.reversed_amounts import ReversedAmounts
+from raftpay.ledger.transfers import PENDING, Block
+
+
+class _Ids:
+    """The id of each row in memory. blocks, firsts, remains: those of Movements."""
+
+    __slots__ = ("blocks", "firsts", "remains")
+
+    def __init__(self) -> None:
+        self.blocks: list[Block] = []
+        self.firsts: list[int] = []
+        self.remains = Remains()
+
+    def of_row(self, row: int) -> str:
+        if row < self.firsts[0]:
+            return self.remains.of_row(row).id
+        block = self.blocks[bisect_right(self.firsts, row) - 1]
+        return block.ids[row - block.first]
+
+
+class Movements:
+    """All movements in memory in the order of their entry, and what is still known of older ones.
+
+    blocks: at least one; blocks[0] is the oldest.
+    firsts, first_slots: the first row and the first slot of each block.
+    open: the last block, the one that grows.
+    dropped_blocks: how many blocks there were before blocks[0].
+    first_number: the first number of rows, slots and failed ids, see WindowSizes.
+    base: rows below it are no longer read here, though their block may still be in memory. Every balance and history in
+        memory covers rows from the base on. base_segment: the number of segments below it.
+    rows: id -> row, only for transfers in blocks and remains.
+    remains: the open pending transfers of dropped blocks, and some that have ended since.
+    recalled: id -> transfer of a dropped block that the current command names. recalled_legs: the legs of each such
+        transaction that it reverses.
+    reversed_amounts: how much of each row its reversals have sent back in total. Covers all rows, dropped ones
+        included.
+    expiries: how many rows, ever, are expiries rather than transfers. notes: the same for notes.
+    last_timestamp: of the last transfer, 0 at first; imported transfers must be later.
+    last_expiry_at: the timestamp of the last expiry, 0 at first.
+    is_overtaken: whether a transfer was ever imported with a timestamp before that of an expiry already entered.
+        Otherwise timestamps ascend from row to row.
+    """
+
+    __slots__ = (
+        "base",
+        "base_segment",
+        "blocks",
+        "dropped_blocks",
+        "expiries",
+        "first_number",
+        "first_slots",
+        "firsts",
+        "is_overtaken",
+        "last_expiry_at",
+        "last_timestamp",
+        "notes",
+        "open",
+        "recalled",
+        "recalled_legs",
+        "remains",
+        "reversed_amounts",
+        "rows",
+    )
+
+    def __init__(self, first_number: int) -> None:
+        ids = _Ids()
+        self.blocks, self.firsts, self.remains = ids.blocks, ids.firsts, ids.remains
+        self.first_slots: list[int] = []
+        self.begin_with([Block(first_number, first_number, first_number)], dropped_blocks=0)
+        self.first_number = first_number
+        self.base = first_number
+        self.base_segment = 0
+        self.rows = id_rows(ids.of_row)
+        self.recalled: dict[str, Movement] = {}
+        self.recalled_legs: dict[str, list[Movement]] = {}
+        self.reversed_amounts = ReversedAmounts()
+        self.expiries = self.notes = 0
+        self.last_timestamp = 0
+        self.last_expiry_at = 0
+        self.is_overtaken = False
+
+    def begin_with(self, blocks: Iterable[Block], *, dropped_blocks: int) -> None:
+        """Replaces the blocks."""
+        for column in (self.blocks, self.firsts, self.first_slots):
+            column.clear()
+        self.dropped_blocks = dropped_blocks
+        for block in blocks:
+            self.add_block(block)
+
+    def __len__(self) -> int:
+        """The number after the last row."""
+        return self.open.first + len(self.open.ids)
+
+    @property
+    def failed_count(self) -> int:
+        """The number after the last failed id."""
+        return self.open.first_failed + len(self.open.failed)
+
+    def add_block(self, block: Block) -> None:
+        self.blocks.append(block)
+        self.firsts.append(block.first)
+        self.first_slots.append(block.first_slot)
+        self.open = block
+
+    def take_first_block(self) -> Block:
+        """Removes the oldest block, but nothing else that is known of its rows."""
+        assert len(self.blocks) > 1, "the open block stays"
+        self.dropped_blocks += 1
+        del self.firsts[0], self.first_slots[0]
+        return self.blocks.pop(0)
+
+    def block_of(self, row: int) -> Block:
+        """The block of a row that is not below the first block."""
+        if row >= self.open.first:
+            return self.open
+        return self.blocks[bisect_right(self.firsts, row) - 1]
+
+    def movement(self, row: int) -> Movement:
+        """The row, which must be in memory."""
+        if row < self.firsts[0]:
+            return self.remains.of_row(row)
+        block = self.block_of(row)
+        return block.movement(row - block.first)
+
+    def find(self, transfer_id: str) -> Movement | None:
+        """The transfer, or the note of a transaction, with that id, if it is in memory."""
+        row = self.rows.get(transfer_id)
+        return self.recalled.get(transfer_id) if row is None else self.movement(row)
+
+    def note_ended(self, pending: Movement, count: int) -> None:
+        """count: 1 when the pending transfer has ended, -1 when that is rolled back."""
+        if pending.row < self.firsts[0]:
+            self.remains.note_ended(pending.link, count)
+
+    def open_pending(self, slot: int) -> Movement:
+        """The open pending transfer of the slot."""
+        if slot < self.first_slots[0]:
+            return self.remains.of_slot(slot)
+        block = self.blocks[bisect_right(self.first_slots, slot) - 1]
+        return self.movement(block.pending_rows[slot - block.first_slot])
+
+    def places(self, rows: Iterable[int]) -> Iterator[tuple[Block, int]]:
+        """Block and offset of each row. The rows must be in memory; neighbours in one block are fast."""
+        first = end = 0
+        for row in rows:
+            if not first <= row < end:
+                block = self.block_of(row)
+                first, end = block.first, block.end
+            yield block, row - first
+
+    def pop(self) -> None:
+        """Removes the last row. The caller has already undone its effects on other tables."""
+        block = self.open
+        if transfer_id := block.ids[-1]:
+            del self.rows[transfer_id]
+        if block.flags[-1] & PENDING:
+            block.pending_rows.pop()
+        for column in block.all:
+            column.pop()

@@ -1,0 +1,1 @@
+"""What a running node does: shipping its log, following another cluster, and fencing."""

@@ -1,0 +1,313 @@
+"""A standby: closed books that follow another cluster, by the log in its backup.
+
+The leader reads each new block, and logs its entries as they are, with their times and their index in the other log. An
+entry only has an effect directly after the one before it (replica/epochs.py), so none is applied twice or left out,
+whoever leads.
+"""
+
+import asyncio
+import logging
+from functools import partial
+from typing import Final
+
+from raftpay.config import StandbyConfig
+from raftpay.errors import (
+    CorruptionError,
+    LeadershipLostError,
+    NotCommitted,
+    NotLeaderError,
+    OutcomeUnknown,
+    Rejected,
+    StorageError,
+    WrongBooksError,
+)
+from raftpay.log import log_line
+from raftpay.operations import FollowingInfo
+from raftpay.raft.entries import REGULAR
+from raftpay.recovery.backups import Backups, Sample, open_backups
+from raftpay.recovery.blocks import PAGE, UNKNOWN, Block, continuing, link, may_be_same
+from raftpay.recovery.heirs import Succession, line_of
+from raftpay.recovery.live.inheriting import lease_of, replaced
+from raftpay.recovery.live.lanes import Lane, rest
+from raftpay.recovery.outside import Outside
+from raftpay.recovery.trust import Trust
+from raftpay.replica.epochs import encode_followed, is_known
+from raftpay.replica.replica import Replica
+from raftpay.storage.background import pause
+from raftpay.storage.journal import Entry
+
+logger = logging.getLogger("raftpay.node")
+
+_INTERVAL_S: Final = 1.0
+_SURVEY_ROUNDS: Final = 5
+# An idle cluster logs something every ten seconds.
+_AGE_S_MAX: Final = 15.0
+_SILENCE_S_MAX: Final = 60.0
+# A leader that reaches its backup closes its books within a second or two of being told.
+_CLOSING_S_MAX: Final = 3.0
+# Proposed before the event loop has another turn.
+_TURN_ENTRIES: Final = 32
+
+
+class Following:
+    """Follows while this node leads and the books are closed. Lives on the event loop.
+
+    _time_ns: when the newest block was backed up that is in the books; 0 while that is not known.
+    _complete_s: at that moment the books had everything that was backed up.
+    _claimed_s: since then this cluster is the heir of the other one; None if this node does not know that.
+    _problem: why it does not go on, or "". _damaged: the names of blocks that could not be read.
+    _link: an index, and the link of the other log after it. _round_s: when the last attempt to catch up began.
+    """
+
+    def __init__(self, replica: Replica, cluster_id: str, config: StandbyConfig, outside: Outside) -> None:
+        self._replica, self._cluster_id, self._config, self._outside = replica, cluster_id, config, outside
+        self._now_s = asyncio.get_running_loop().time
+        self._time_ns, self._problem, self._complete_s = 0, "", 0.0
+        self._damaged: set[str] = set()
+        self._link = 0, UNKNOWN
+        self._claimed_s: float | None = None
+        self._backups: Backups | None = None
+        self._lane = Lane(replica, outside.threads)
+        self._surveying = Lane(replica, outside.threads)
+        self._has_stopped = self._is_orphaned = self._has_other_cas = False
+        self._round_s = self._now_s()
+
+    def start(self) -> None:
+        self._lane.begin(self._run())
+        wait = partial(pause, _SURVEY_ROUNDS * _INTERVAL_S)
+        self._surveying.begin(self._surveying.repeat("cannot look for a successor", self._survey, wait))
+
+    @property
+    def info(self) -> FollowingInfo | None:
+        """None once the books have taken over: they follow nobody any more."""
+        if self._has_taken_over():
+            return None
+        problem, age_s = self._problem, self._age_s()
+        if not problem and self._time_ns and age_s > _SILENCE_S_MAX:
+            problem = f"nothing has been backed up for {age_s:.0f} s: is the first cluster running, and its backup?"
+        if not problem and not self._time_ns and self._now_s() - self._round_s > _SILENCE_S_MAX:
+            problem = "the source does not answer"
+        if self._is_orphaned:
+            problem = "another cluster has replaced the one that it follows: restore this standby anew"
+        index, problem = self._replica.machine.epoch.index, problem or self._surveying.lasting_problem
+        return FollowingInfo(self._config.source, index, self._time_ns, problem, self._is_orphaned, self._has_other_cas)
+
+    async def _survey(self) -> None:
+        """Find out whether this standby could still take over, and serve the same clients."""
+        raft, origin_id = self._replica.raft, self._replica.machine.epoch.origin_id
+        own, cas = raft.founding_id, "" if raft.options.tls is None else raft.options.tls.cas_fingerprint
+
+        def look() -> tuple[bool, bool]:
+            place = self._open().store, self._cluster_id, origin_id
+            return line_of(*place)[-1] not in (origin_id, own), Trust(*place).differs_from(cas)
+
+        if raft.is_ready and not self._has_taken_over():
+            self._is_orphaned, self._has_other_cas = await self._surveying.run(look)
+
+    def _has_taken_over(self) -> bool:
+        """Also if another has since; a copy never follows. An empty disk has open books too, until it is filled."""
+        epoch = self._replica.machine.epoch
+        return epoch.is_copy or epoch.heir != 0 or (epoch.is_open and epoch.origin is not None)
+
+    async def stop(self) -> None:
+        await self._lane.stop()
+        await self._surveying.stop()
+
+    async def take_over(self, *, accepts_loss: bool) -> None:
+        """Make this cluster the heir of the other one, whose books are closed then. Returns once these books may be
+        opened: they have everything or, with accepts_loss, everything that was backed up.
+
+        Raises NotCommitted if nothing was changed; OutcomeUnknown while it is under way: call it again; Rejected if
+        there is another heir.
+        """
+        epoch, own = self._replica.machine.epoch, self._replica.raft.founding_id
+        if self._has_taken_over():
+            return
+        has_all = epoch.origin is not None and epoch.origin.heir == own
+        if self._has_stopped and not has_all:
+            raise Rejected(f"this standby has stopped following: {self._problem}")
+        # Once claimed, there is no way back, whatever has happened to this standby since.
+        objection = self._objection(accepts_loss=accepts_loss)
+        claim = partial(self._claim, epoch.origin_id, own, is_ready=not objection)
+        try:
+            heir, lease_s = await self._lane.run(claim)
+        except StorageError as error:
+            if has_all:
+                return
+            raise OutcomeUnknown(f"the other cluster may have been told to close its ledger: {error}") from error
+        if heir not in (0, own):
+            raise Rejected(f"{replaced(heir)}. If it never opened its ledger, {_by_restore(heir)}")
+        if has_all:
+            return
+        if not heir:
+            raise NotCommitted(objection)
+        if self._claimed_s is None:
+            self._claimed_s = self._now_s()
+        # Event loops read the clock once a turn, so a lease may end a moment late.
+        if accepts_loss and self._complete_s > self._claimed_s + lease_s + _CLOSING_S_MAX:
+            return
+        why = self._problem or "its last entries have not arrived yet"
+        raise OutcomeUnknown(f"the other cluster was told to close its ledger, and {why}")
+
+    def _objection(self, *, accepts_loss: bool) -> str:
+        """Why this standby must not take over now, or ""."""
+        age_s = self._age_s()
+        if self._problem:
+            return f"this standby could close the other cluster's ledger, but not open its own: {self._problem}"
+        if not self._complete_s:
+            return "this standby has only just begun to follow"
+        if accepts_loss or age_s <= _AGE_S_MAX:
+            return ""
+        return f"this standby is {age_s:.0f} s behind, too far to take over without a long pause"
+
+    def _age_s(self) -> float:
+        return (self._outside.clock_ns() - self._time_ns) / 1e9
+
+    def _open(self) -> Backups:
+        if self._backups is None:
+            self._backups = open_backups(self._config.source, self._config.key, self._outside)
+        return self._backups
+
+    def _claim(self, founding_id: int, own: int, *, is_ready: bool) -> tuple[int, float]:
+        """The last heir of the other cluster, this one if there was none and it is ready; and the longest lease of its
+        leaders.
+        """
+        backups = self._open()
+        if is_ready and self._claimed_s is None:
+            Succession(backups.store, self._cluster_id, founding_id).claim(own)
+        _, *heirs = line_of(backups.store, self._cluster_id, founding_id)
+        return heirs[-1] if heirs else 0, lease_of(backups, self._cluster_id, founding_id)
+
+    async def _run(self) -> None:
+        try:
+            while not self._has_taken_over():
+                await self._try_catch_up()
+                await rest(_INTERVAL_S, self._is_awaited)
+        except WrongBooksError as error:
+            self._problem = str(error)
+            log_line(logger, logging.ERROR, "the standby has stopped following", error=str(error))
+        except Exception as error:
+            # A bug of ours: the books stay as they are, and `status` warns.
+            self._problem = f"an internal error, {error!r}. Restart this node"
+            logger.error("the standby has stopped following", exc_info=error)
+        self._has_stopped = True
+
+    def _is_awaited(self) -> bool:
+        is_new = not self._complete_s and self._replica.raft.is_ready
+        return not self._problem and (is_new or self._claimed_s is not None)
+
+    async def _try_catch_up(self) -> None:
+        self._round_s = started_s = self._now_s()
+        try:
+            if self._replica.raft.role == "leader":
+                await self._catch_up()
+            self._problem, self._complete_s = "", started_s if self._replica.raft.role == "leader" else 0.0
+        except WrongBooksError:
+            raise
+        except (NotLeaderError, LeadershipLostError):
+            # The next leader goes on.
+            self._problem, self._complete_s = "", 0.0
+        except StorageError as error:
+            if not self._problem:
+                source = self._config.source
+                log_line(logger, logging.WARNING, "the standby does not follow", source=source, error=str(error))
+            self._problem = str(error)
+
+    async def _catch_up(self) -> None:
+        """Apply everything that has been backed up."""
+        is_all = False
+        while not is_all:
+            blocks, is_all = await self._lane.run(self._blocks)
+            for block in blocks:
+                if block.last > self._replica.machine.epoch.index:
+                    await self._apply(block)
+                self._time_ns = block.time_ns
+
+    async def _apply(self, block: Block) -> None:
+        try:
+            entries, samples = await self._lane.run(lambda: self._open().read(block))
+        except CorruptionError:
+            self._damaged.add(block.name)
+            raise
+        index = self._replica.machine.epoch.index
+        start = index + 1 - block.first
+        if self._link[0] == index and not may_be_same(self._link[1], link(block.before, entries[:start])):
+            raise WrongBooksError(
+                f"the backup has two different logs at entry {index:,}: two clusters run on copies of the same disks. "
+                "Stop the wrong one, and restore this standby anew"
+            )
+        await self._log(entries[start:])
+        self._link = block.last, link(block.before, entries)
+        self._compare(samples)
+
+    def _compare(self, samples: list[Sample]) -> None:
+        """Compare the books with those of the other cluster, a part for each second."""
+        own = dict(self._replica.machine.samples)
+        if wrong := [index for index, digest in samples if own.get(index, digest) != digest]:
+            raise WrongBooksError(
+                f"after log entry {wrong[0]:,} this ledger differs from that of the cluster that it follows. Run "
+                "`raftpay check --deep` on both, and restore this standby anew"
+            )
+
+    def _blocks(self) -> tuple[list[Block], bool]:
+        """The next blocks that continue the books, or the last one if none does: it says how old they are. And whether
+        there are no more.
+        """
+        epoch, backups = self._replica.machine.epoch, self._open()
+        if epoch.origin is None:
+            raise StorageError("this ledger began empty, and follows no other: a standby begins with `raftpay restore`")
+        log = backups.log(self._cluster_id, epoch.origin_id)
+        # A node of the previous release may have taken over the shipping. An heir must leave nothing out.
+        is_chained = self._claimed_s is None and self._age_s() <= _AGE_S_MAX
+        blocks = log.since(epoch.index, PAGE, is_chained=is_chained)
+        if len(blocks) >= PAGE and not continuing(blocks, epoch.index):
+            blocks = log.since(epoch.index)
+        whole = [block for block in blocks if block.name not in self._damaged]
+        if found := continuing(whole, epoch.index) or continuing(blocks, epoch.index):
+            return found, len(blocks) < PAGE and found[-1].last >= max(block.last for block in blocks)
+        if any(block.last > epoch.index for block in blocks):
+            own = self._replica.raft.founding_id
+            is_heir = Succession(backups.store, self._cluster_id, epoch.origin_id).heir() == own
+            advice = (
+                f"this standby cannot open, and no other one can: {_by_restore(own)}"
+                if is_heir
+                else "restore this standby anew"
+            )
+            raise StorageError(
+                f"log entry {epoch.index + 1:,} is not in the backup, but later ones are. If the first cluster does "
+                f"not repair that within a minute, {advice}"
+            )
+        last = blocks[-1] if blocks else log.head(epoch.index)
+        if last is None and not backups.newest_states(self._cluster_id, epoch.origin_id, 1):
+            raise StorageError("the source has no backup of the first cluster. Is it the right one, and mounted?")
+        return [] if last is None else [last], True
+
+    async def _log(self, entries: list[Entry]) -> None:
+        """Returns once they are applied."""
+        raft, proposed = self._replica.raft, []
+        try:
+            for entry in entries:
+                self._check_fits(entry)
+                proposed.append(raft.propose(encode_followed(entry.index, entry.payload)))
+                if len(proposed) % _TURN_ENTRIES == 0:
+                    await asyncio.sleep(0)
+        finally:
+            results = await asyncio.gather(*proposed, return_exceptions=True)
+        if lost := next((result for result in results if isinstance(result, Exception)), None):
+            raise lost
+
+    def _check_fits(self, entry: Entry) -> None:
+        """Raise StorageError if the nodes of this cluster could not take the entry."""
+        raft, what = self._replica.raft, f"log entry {entry.index:,} of the cluster that is followed"
+        if entry.payload[:1] == REGULAR and not is_known(entry.payload[1:], raft.command_version):
+            raise StorageError(f"{what} was written by a newer release: upgrade all nodes of this standby")
+        if len(encode_followed(entry.index, entry.payload)) > raft.options.entry_bytes_max:
+            raise StorageError(f"{what} is too long: set message_bytes_max as in that cluster's file")
+
+
+def _by_restore(heir: int) -> str:
+    """How to go on if the successor that is named cannot."""
+    return (
+        "stop its nodes for good, restore without [standby] and with the first cluster's target in [backup], and run "
+        f"`raftpay open --replace {heir:x}`"
+    )

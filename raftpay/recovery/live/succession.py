@@ -1,0 +1,152 @@
+"""The fence: keeps a leader from acknowledging what its cluster's successor will not have.
+
+1. After a start, a node acknowledges nothing until it has seen the target show no successor (heirs.py), and no log but
+   its own (shipping.py).
+2. A leader looks again every second. Once a successor is named, it acknowledges nothing more, and closes its ledger
+   with a last entry, which is backed up like any other.
+3. Without a lease, a look that fails or hangs does not stop payments.
+4. With a lease, it acknowledges only for so long after a look that showed its lease and no successor, and after a
+   moment up to which everything acknowledged is in the target. A successor that accepts a loss waits that long. So the
+   two never acknowledge at the same time, and the successor lacks the payments of one lease at most.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftpay.errors import CorruptionError, StorageError
+from raftpay.log import log_line
+from raftpay.recovery.live.lanes import Lane, rest
+from raftpay.recovery.live.shipping import Shipping
+from raftpay.recovery.live.target import Target
+from raftpay.storage.background import pause
+
+logger = logging.getLogger("raftpay.node")
+
+_INTERVAL_S: Final = 1.0
+# Of a lease, so that one slow answer does not stop payments.
+_LOOKS: Final = 4
+# Without a lease: a leader that has not tried to look for so long, being new or having been paused, tries first; and it
+# waits so long for an answer.
+_FRESH_S: Final = 5.0
+_ANSWER_S: Final = 2.0
+# A new leader that cannot acknowledge yet is not reported before this.
+_BEGIN_S: Final = 3.0
+
+
+class Fence:
+    """Lives on the event loop.
+
+    _looked_s: with a lease, when the last good look began; without, when the last one ended, if any was ever good.
+    _looking_s: when the look began that is under way. _term, _term_s: of the last look, and of the first in that term.
+    _heir: the successor, once seen. is_over: a successor has been seen, even if its name was damaged.
+    """
+
+    def __init__(self, target: Target, shipping: Shipping) -> None:
+        self._target, self._shipping = target, shipping
+        self._raft, self._machine = target.replica.raft, target.replica.machine
+        self._lease_s = target.config.lease_s
+        self._now_s = asyncio.get_running_loop().time
+        self._looked_s, self._looking_s = -math.inf, math.inf
+        self._term, self._term_s = 0, math.inf
+        self._heir, self.is_over = 0, False
+        self._lane = Lane(target.replica, target.outside.threads)
+
+    def start(self, end: Callable[[int], None]) -> None:
+        """end: closes the ledger for the successor of that founding."""
+        interval_s = min(_INTERVAL_S, (self._lease_s or math.inf) / _LOOKS)
+        wait = partial(rest, interval_s, self._is_awaited)
+        self._lane.begin(self._lane.repeat("cannot look for a successor", partial(self._round, end), wait))
+        self._lane.begin(self._make_way(interval_s))
+
+    async def stop(self) -> None:
+        await self._lane.stop()
+
+    def may_acknowledge(self) -> bool:
+        if self.is_over or not self._shipping.is_confirmed:
+            return self._machine.epoch.is_copy
+        now_s = self._now_s()
+        if self._lease_s:
+            return now_s < min(self._looked_s, self._shipping.acknowledged_s) + self._lease_s
+        return now_s < self._looked_s + _FRESH_S or (self._looked_s > -math.inf and now_s > self._looking_s + _ANSWER_S)
+
+    @property
+    def has_looked(self) -> bool:
+        return self._looked_s > -math.inf or self.is_over
+
+    @property
+    def is_fenced(self) -> bool:
+        return (self.is_over or bool(self._lease_s)) and not self.may_acknowledge()
+
+    @property
+    def refusal(self) -> str:
+        """Why this leader may not acknowledge, and what to do; "" if it may, or is about to find out."""
+        if self.may_acknowledge():
+            return ""
+        if self.is_over:
+            return self._lane.problem or "another cluster has taken over this ledger: use the addresses of its nodes"
+        if self._shipping.fork:
+            return self._shipping.fork
+        problem = self._lane.problem or self._shipping.problem
+        if not problem and (self._term != self._raft.term or self._now_s() < self._term_s + _BEGIN_S):
+            return ""
+        why = (
+            f"its lease has ended (lease_s = {self._lease_s:g})"
+            if self._lease_s
+            else "it has not seen the backup target since its start"
+        )
+        return (
+            f"{why}, so another cluster may have taken over. Payments resume when the target is back: "
+            f"{problem or 'it is too slow, or does not answer'}. If it is lost, first make sure that no standby or "
+            "restored cluster has been opened; then change [backup] in the cluster file, and restart the nodes"
+        )
+
+    def _leads(self) -> bool:
+        return self._raft.role == "leader" and self._machine.epoch.is_open
+
+    def _is_due(self) -> bool:
+        """A follower looks once, so that it can lead later while the target is away."""
+        return self._target.is_used and self._machine.epoch.is_open and (self._leads() or not self.has_looked)
+
+    def _is_awaited(self) -> bool:
+        return self._is_due() and self._term != self._raft.term
+
+    async def _round(self, end: Callable[[int], None]) -> None:
+        if not self._is_due():
+            return
+        started_s, is_new = self._now_s(), self._term != self._raft.term
+        if is_new:
+            self._term, self._term_s = self._raft.term, started_s
+        if not self._heir:
+            await self._look(started_s, needs_proof=is_new or bool(self._lease_s) or self._looked_s == -math.inf)
+        if self._heir:
+            end(self._heir)
+
+    async def _look(self, started_s: float, *, needs_proof: bool) -> None:
+        def look() -> int:
+            succession = self._target.succession()
+            return succession.watch(self._lease_s or 0.0) if needs_proof else succession.heir()
+
+        self._looking_s = started_s
+        try:
+            self._heir = await self._lane.run(look)
+        except StorageError as error:
+            self.is_over = self.is_over or isinstance(error, CorruptionError)
+            if not self._lease_s and self._looked_s > -math.inf:
+                self._looked_s = self._now_s()
+            raise
+        finally:
+            self._looking_s = math.inf
+        self._looked_s, self.is_over = started_s if self._lease_s else self._now_s(), self._heir != 0
+        if self._heir:
+            log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._heir:x}")
+
+    async def _make_way(self, interval_s: float) -> None:
+        """Another node may reach the target. This is a task of its own because a look may hang."""
+        while True:
+            await pause(interval_s)
+            if self._leads() and not self.is_over and not self._shipping.fork and self.refusal:
+                self._raft.cannot_serve("the backup target is out of reach")

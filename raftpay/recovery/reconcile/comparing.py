@@ -1,0 +1,421 @@
+"""Compares the books of before a loss with those of now: what is missing, what was made again, and what a person can do
+about it so that nobody is paid twice.
+
+Both books have the same history up to the moment of the recovery. That moment is found by bisection, so only what came
+after it is read, a page at a time: memory does not grow with the ledger. The books of now may be in use.
+"""
+
+import dataclasses
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from mmap import mmap
+from typing import Final, Protocol, TypeVar
+
+from msgspec.structs import replace
+
+from raftpay.errors import Rejected
+from raftpay.ledger import (
+    ACTS,
+    QUERY_LIMIT_MAX,
+    AccountRecord,
+    AccountsQuery,
+    Ledger,
+    Page,
+    Transaction,
+    TransactionRecord,
+    Transfer,
+    TransferFlag,
+    TransferQuery,
+    TransferRecord,
+)
+from raftpay.ledger.rules.permissions import prefix_of
+from raftpay.ledger.slices import at_once
+from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
+from raftpay.payments.export import has_line
+from raftpay.payments.ids import RETRIED, next_id
+from raftpay.payments.register import FILES, is_run, is_same_run, run_name, run_record
+
+# Records that `raftpay pay` writes once every payment of a file is there. Restored too early, they would hide those
+# that are still missing.
+_CONCLUSIONS: Final = ("through:", "done:")
+_ENDED_SINCE: Final = (
+    "The hold that it posted has ended: pay the amount anew if it is owed and nobody has paid it since"
+)
+_RETRIED_BY_PAY: Final = (
+    "`raftpay pay --retry-refused` had made it: run that again with the same file, and it is paid once"
+)
+_ANOTHER_RUN: Final = (
+    "Another run of its file may have its id now: run `raftpay pay` with the file again, with its original --run"
+)
+_IN_A_CHAIN: Final = "It is part of a linked chain, which only its sender can send again as a whole"
+_MAKER_ONLY: Final = "It is a hold that only its maker may end, so only its maker can send it again"
+_OF_A_LIMITED_MAKER: Final = "It is the hold of a limited token, which could not end it if somebody else sent it again"
+# The objections whose transfers must not be sent again as they were. The ledger would refuse the first, and spend its
+# id. The second would be paid twice if the refusal is lost as well: the first id of its line is unused then. The third
+# would pass for paid. The fourth would take effect without the rest of its chain. The rest would get another maker.
+NOT_AS_BEFORE: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN, _MAKER_ONLY, _OF_A_LIMITED_MAKER)
+# What becomes of a reservation that is not posted.
+_ENDED: Final = ("voided", "expired")
+_PLACE_BITS: Final = 30
+_LINKED: Final = int(TransferFlag.LINKED)
+_IMPORTED: Final = int(TransferFlag.IMPORTED)
+
+Query = TypeVar("Query", TransferQuery, AccountsQuery)
+Item = TypeVar("Item")
+
+
+class Books(Protocol):
+    """The books of now: a Ledger, or the Client of a running cluster."""
+
+    def lookup_accounts(self, ids: Sequence[str], /) -> list[AccountRecord | None]: ...
+
+    def lookup_transfers(self, ids: Sequence[str], /) -> list[TransferRecord | None]: ...
+
+    def lookup_transactions(self, ids: Sequence[str], /) -> list[TransactionRecord | None]: ...
+
+    def query_transfers(self, query: TransferQuery, /) -> Page[TransferRecord]: ...
+
+
+class Fate(StrEnum):
+    """What became of a transfer, and what to do about it."""
+
+    AGAIN = "made again"
+    """The same transfer was made again."""
+    OTHERWISE = "made otherwise"
+    """It was made again in another form, or it is in the books now although the ledger refused it before."""
+    LOST = "lost"
+    """It is missing, and a file of payments can bring it back."""
+    DECIDE = "lost, to decide"
+    """It is missing, and a file cannot bring it back, or must not before a person has decided."""
+    NOTHING = "lost, nothing to do"
+    """It is missing, and moved no money in the end."""
+    UNDONE = "undone"
+    """It is missing because the restore was meant to undo it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """then, now: the transfer in both books, None where it is missing. why: a sentence, "" if the fate says it all.
+
+    hold: the pending transfer that is open now only because this post or void is missing.
+    is_withheld: no command may bring it back (undoing.py).
+    """
+
+    fate: Fate
+    then: TransferRecord | None
+    now: TransferRecord | None = None
+    why: str = ""
+    hold: TransferRecord | None = None
+    is_withheld: bool = False
+
+    @property
+    def record(self) -> TransferRecord:
+        """As it was before, if it was there."""
+        found = self.then or self.now
+        assert found is not None, "a finding is about a transfer"
+        return found
+
+
+@dataclass(frozen=True, slots=True)
+class AccountFinding:
+    """An account that is missing now, or has another status, overdraft limit or metadata."""
+
+    then: AccountRecord
+    now: AccountRecord | None
+
+
+def compare_accounts(old: Ledger, new: Books) -> Iterator[AccountFinding]:
+    for accounts in pages(old.list_accounts, AccountsQuery(limit=QUERY_LIMIT_MAX)):
+        # Those that the ledger opens by itself have a space in their ids.
+        asked = [account for account in accounts if " " not in account.id]
+        for then, now in zip(asked, new.lookup_accounts([account.id for account in asked]), strict=True):
+            if now is None or _settings(then) != _settings(now):
+                yield AccountFinding(then, now)
+
+
+def _settings(account: AccountRecord) -> object:
+    return account.status, account.overdraft_limit, account.metadata
+
+
+def compare_transfers(old: Ledger, new: Books, *, certain_until: int, now_ns: int) -> Iterator[Finding]:
+    """First the transfers of now that the ledger refused before; then, in their order, those of before that are missing
+    or were made again.
+
+    old: nothing else uses it. certain_until: ledger time; later transfers in it may never have been committed.
+    """
+    # What the ledger records of an operator's act has the time of the event before it.
+    since = TransferQuery(time_from=max(0, shared_until(old, new) - 1), limit=QUERY_LIMIT_MAX)
+    comparison = Comparison(old, new, certain_until, now_ns)
+    for records in pages(new.query_transfers, since):
+        yield from comparison.made_since(records)
+    for records in pages(old.query_transfers, since):
+        yield from comparison.made_before(records)
+
+
+def pages(ask: Callable[[Query], Page[Item]], query: Query) -> Iterator[list[Item]]:
+    """The items of all pages of an answer."""
+    cursor: str | None = ""
+    while cursor is not None:
+        page = ask(replace(query, cursor=cursor))
+        yield page.items
+        cursor = page.cursor or None
+
+
+def shared_until(old: Ledger, new: Books) -> int:
+    """A time before which both have the same transfers.
+
+    No two transfers have the same time, unless they were imported with it. So if a transfer has the same time in both,
+    it was made before the recovery, and so was everything before it.
+    """
+    low, high = 0, old.time + 1
+    while low < high:
+        middle = (low + high) // 2
+        page = old.query_transfers(TransferQuery(time_from=middle, time_to=high - 1, limit=QUERY_LIMIT_MAX))
+        known = next((one for one in page.items if not one.flags & _IMPORTED and _is_sent(one)), None)
+        found = None if known is None else new.lookup_transfers([known.id])[0]
+        if known is not None and found is not None and found.timestamp == known.timestamp:
+            low = known.timestamp + 1
+        else:
+            high = middle
+    return low
+
+
+def _is_sent(record: TransferRecord) -> bool:
+    """Whether somebody sent it. The ledger itself records acts, under ids that nobody may use."""
+    return record.debit_account != ACTS
+
+
+def is_conclusion(record: TransferRecord) -> bool:
+    return record.id.startswith(_CONCLUSIONS) and record.debit_account == FILES
+
+
+def _is_retry(record: TransferRecord) -> bool:
+    return record.id.startswith(RETRIED) and record.debit_account != FILES
+
+
+class Comparison:
+    """Judges transfers, a page at a time. _payments_since: those that the old books do not have.
+
+    _retried: payments of now, by the ids with which `--retry-refused` had made them before.
+    _replaced: the records of runs of `raftpay pay` whose number, and so the ids of their payments, others have now.
+    _is_linked: whether the last old transfer was linked to the next. The last one of a chain has no flag.
+    """
+
+    def __init__(self, old: Ledger, new: Books, certain_until: int, now_ns: int) -> None:
+        self._old, self._new = old, new
+        self._certain_until, self._now_ns = certain_until, now_ns
+        self._payments_since = _Payments()
+        self._retried: dict[str, TransferRecord] = {}
+        self._replaced = set[str]()
+        self._is_linked = False
+
+    def made_since(self, records: Sequence[TransferRecord]) -> Iterator[Finding]:
+        known = self._old.lookup_transfers([record.id for record in records])
+        unknown = [now for now, then in zip(records, known, strict=True) if then is None and _is_sent(now)]
+        for now in unknown:
+            self._payments_since.add(now)
+        for now, was_refused in zip(unknown, self._were_refused([now.id for now in unknown]), strict=True):
+            if not was_refused:
+                continue
+            retry = next_id(now.id)
+            while self._were_refused([retry]) == [True]:
+                retry = next_id(retry)
+            if self._old.lookup_transfers([retry]) != [None] and self._new.lookup_transfers([retry]) == [None]:
+                self._retried[retry] = now
+            else:
+                why = "The ledger refused it before: it may have been paid in another way since"
+                yield Finding(Fate.OTHERWISE, None, now, why)
+
+    def _were_refused(self, ids: Sequence[str]) -> list[bool]:
+        """Whether the old books had refused them."""
+        refused = at_once(self._old.queries.failed_among(ids))
+        return [id_ in refused for id_ in ids]
+
+    def made_before(self, records: Sequence[TransferRecord]) -> Iterator[Finding]:
+        found = self._find(record.id for record in records)
+        missing = [record for record in records if record.id not in found]
+        # `raftpay pay --retry-refused` pays a line under this id once the first one was refused.
+        retried = self._find(next_id(record.id) for record in missing)
+        targets = self._find(record.target_id for record in missing if record.target_id)
+        taken = self._transactions_among([record.id for record in missing])
+        self._replaced |= self._replaced_runs(records)
+        for then in records:
+            follows_link, self._is_linked = self._is_linked, bool(then.flags & _LINKED) and then.debit_account != FILES
+            now = found.get(then.id) or retried.get(next_id(then.id)) or self._retried.get(then.id)
+            if now is not None and now.timestamp == then.timestamp:
+                continue
+            # The id of a retry does not tell its run.
+            if run_record(then.id) in self._replaced or (self._replaced and _is_retry(then)):
+                yield Finding(Fate.DECIDE, then, now, _ANOTHER_RUN)
+            elif then.id in self._replaced:
+                why = f"It was the run {run_name(then)} of `raftpay pay`, and another has its number now"
+                yield Finding(Fate.OTHERWISE, then, now, why)
+            elif then.id in taken:
+                yield Finding(Fate.OTHERWISE, then, why="A transaction has its id now")
+            elif now is None:
+                is_in_chain = (follows_link or self._is_linked) and not then.transaction_id
+                yield self.judge(then, targets.get(then.target_id), is_in_chain=is_in_chain)
+            else:
+                yield Finding(Fate.AGAIN if _is_same(then, now) else Fate.OTHERWISE, then, now)
+
+    def _replaced_runs(self, records: Sequence[TransferRecord]) -> set[str]:
+        """Those of these records, and of the runs that made these payments."""
+        asked = list(dict.fromkeys(run_record(record.id) for record in records))
+        begun = [one for one in (*records, *self._old.lookup_transfers(asked)) if one is not None and is_run(one)]
+        found = self._find(one.id for one in begun)
+        return {then.id for then in begun if then.id in found and not is_same_run(then, found[then.id])}
+
+    def _transactions_among(self, ids: Sequence[str]) -> set[str]:
+        try:
+            return {found.id for found in (self._new.lookup_transactions(ids) if ids else []) if found is not None}
+        except Rejected as error:
+            # Nodes of an older release have none.
+            if error.code != "unsupported":
+                raise
+            return set()
+
+    def _find(self, ids: Iterable[str]) -> dict[str, TransferRecord]:
+        asked = list(dict.fromkeys(ids))
+        found = self._new.lookup_transfers(asked) if asked else []
+        return {id_: record for id_, record in zip(asked, found, strict=True) if record is not None}
+
+    def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> Finding:
+        """What to do about a missing transfer. target: what it posts, voids or reverses, as it is now."""
+        flags, target_status = then.flags, "" if target is None else self.pending_status(target)
+        if is_conclusion(then):
+            return Finding(Fate.NOTHING, then, why="`raftpay pay` records it again by itself")
+        if flags & PENDING and self.pending_status(then) in _ENDED:
+            return Finding(Fate.NOTHING, then, why="It held the amount and released it again")
+        if flags & VOID and target_status != "pending":
+            return Finding(Fate.NOTHING, then, why="The hold that it voided does not exist now")
+        if flags & POST and target_status == "posted":
+            return Finding(Fate.OTHERWISE, then, why="The hold was posted again, under another id")
+        why = _IN_A_CHAIN if is_in_chain else self._objection(then, target_status, target_is_there=target is not None)
+        hold = target if target_status == "pending" else None
+        return Finding(Fate.DECIDE if why else Fate.LOST, then, why=why, hold=hold)
+
+    def pending_status(self, hold: TransferRecord) -> str:
+        """As soon as the books are open: what is due expires then, before anybody can post it."""
+        is_due = 0 < hold.timeout_s * 10**9 <= self._now_ns - hold.timestamp
+        return "expired" if is_due and hold.pending_status == "pending" else hold.pending_status
+
+    def doubt(self, then: TransferRecord) -> str:
+        """Why the missing transfer may not be owed any more, or ""."""
+        if then.timestamp > self._certain_until:
+            return "It may never have been committed, and its sender may have paid in another way"
+        if then in self._payments_since:
+            return "The same amount was paid between the same accounts since, under another id: perhaps instead of it"
+        return ""
+
+    def _objection(self, then: TransferRecord, target_status: str, *, target_is_there: bool) -> str:
+        """Why a file cannot bring the transfer back, or must not before a person has decided; "" if it can."""
+        if not _is_sent(then):
+            return "It records an admin action: repeat the action if it is still wanted"
+        if _is_retry(then):
+            return _RETRIED_BY_PAY
+        if target_status in _ENDED:
+            return _ENDED_SINCE
+        if then.pending_status == "pending" and prefix_of(then.by, self._old.access):
+            return _OF_A_LIMITED_MAKER
+        if doubt := self.doubt(then):
+            return doubt
+        if then.transaction_id:
+            return _objection_to_leg(then, target_is_there=target_is_there)
+        if then.target_id or then.pending_status == "posted":
+            return "It belongs to another transfer, which a file of payments cannot express"
+        if then.flags & TransferFlag.MAKER_ONLY:
+            return _MAKER_ONLY
+        return "" if has_line(as_sent(then)) else "No file of payments can express it"
+
+
+def _objection_to_leg(leg: TransferRecord, *, target_is_there: bool) -> str:
+    if leg.flags & TransferFlag.MAKER_ONLY:
+        return _MAKER_ONLY
+    return "It depends on a transfer that is missing too" if leg.target_id and not target_is_there else ""
+
+
+def as_a_whole(legs: Sequence[Finding]) -> list[Finding]:
+    """The findings about one transaction, revised so that it comes back with all its legs or not at all."""
+    if all(leg.fate is legs[0].fate for leg in legs) and legs[0].fate is not Fate.DECIDE:
+        return list(legs)
+    odd = [leg for leg in legs if leg.fate is not Fate.LOST]
+    # Without a command, it would be wrong to send it as it was.
+    worst = next(
+        (leg for leg in odd if leg.is_withheld or leg.why in NOT_AS_BEFORE or leg.fate is not Fate.DECIDE), None
+    )
+    why = (worst or odd[0]).why or f"Its leg {(worst or odd[0]).record.id} was {(worst or odd[0]).fate}"
+    missing = (Fate.LOST, Fate.DECIDE)
+    return [
+        dataclasses.replace(leg, fate=Fate.DECIDE, why=why, is_withheld=worst is not None)
+        if leg.fate in missing
+        else leg
+        for leg in legs
+    ]
+
+
+class _Payments:
+    """Remembers payments by accounts and amount, in the same memory however many they are.
+
+    Of ten million payments that were never added, it takes some thousand for known: a person decides more than needed.
+    """
+
+    def __init__(self) -> None:
+        # The system gives memory only to those parts that are used.
+        self._bits = mmap(-1, 1 << (_PLACE_BITS - 3))
+
+    def add(self, payment: TransferRecord) -> None:
+        for byte, bit in self._places(payment):
+            self._bits[byte] |= bit
+
+    def __contains__(self, payment: TransferRecord) -> bool:
+        return all(self._bits[byte] & bit for byte, bit in self._places(payment))
+
+    def _places(self, payment: TransferRecord) -> Iterator[tuple[int, int]]:
+        number = hash((payment.debit_account, payment.credit_account, payment.amount))
+        for part in (number, number >> _PLACE_BITS):
+            place = part & (1 << _PLACE_BITS) - 1
+            yield place >> 3, 1 << (place & 7)
+
+
+def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
+    """Also if it came back without its hold, which had expired (ledger/rules/replays.py)."""
+    if then.flags & (POST | VOID) and not now.target_id:
+        then = replace(
+            then, flags=then.flags & ~(POST | VOID), target_id="", amount=0 if then.flags & VOID else then.amount
+        )
+    return _content(then) == _content(now)
+
+
+def _content(record: TransferRecord) -> TransferRecord:
+    """What its sender decided, under whichever id."""
+    flags = 0 if record.debit_account == FILES else record.flags
+    return replace(record, id="", flags=flags, timestamp=0, pending_status="", by="")
+
+
+def as_sent(record: TransferRecord) -> Transfer:
+    """The request that makes this transfer."""
+    return Transfer(
+        record.id,
+        record.debit_account,
+        record.credit_account,
+        record.amount,
+        code=record.code,
+        # `raftpay pay` ties its own records together, but reads each by itself.
+        flags=0 if record.debit_account == FILES else record.flags,
+        reference=record.reference,
+        currency=record.currency,
+        target_id=record.target_id,
+        timeout_s=record.timeout_s,
+        metadata=record.metadata or None,
+    )
+
+
+def transaction_as_sent(record: TransactionRecord) -> Transaction:
+    """The request that makes this transaction."""
+    legs = [replace(leg, flags=leg.flags & ~_LINKED) for leg in map(as_sent, [] if record.reverses else record.legs)]
+    legs = [replace(leg, debit_account="", credit_account="") if leg.flags & REVERSAL else leg for leg in legs]
+    # Metadata of its own would replace what the legs of a reversal have got from their targets.
+    is_inherited = record.reverses and any(leg.metadata != record.metadata for leg in record.legs)
+    metadata = None if is_inherited else record.metadata or None
+    return Transaction(record.id, legs, record.conditions, metadata, record.reverses)

@@ -1,0 +1,1 @@
+"""Where backups are kept: folders and S3 buckets."""
