@@ -61,6 +61,12 @@ SIDE_DOORS = {
     ("ledger", "errors"): "the errors are a floor of their own, below everything",
     ("ledger", "native"): "the compiled part of the ledger, which knows it only by what it is given",
 }
+# The parts of a room, lowest first.
+PARTS = {
+    "ledger": ["tables", "rules", "snapshot", "query"],
+    "archive": ["parquet", "index", "sql"],
+    "recovery": ["stores", "live", "reconcile"],
+}
 # These rooms carry bytes: the books are none of their business.
 BLIND_ROOMS = {"raft", "storage", "wire"}
 # One room, one outside library.
@@ -174,6 +180,16 @@ def test_a_door_opens_only_downward(house: dict[str, Module]) -> None:
                 wrong.append(f"{module.path}:{line}: {here} carries bytes and must not know the ledger")
 
     assert wrong == []
+
+
+@pytest.mark.parametrize("room", PARTS)
+def test_a_part_of_a_room_imports_no_higher_part(house, room):
+    parts = [f"raftpay.{room}.{part}." for part in PARTS[room]]
+
+    for place, part in enumerate(parts):
+        used = {name for module in house.values() if module.name.startswith(part) for _, name in module.imports}
+        assert used
+        assert [name for name in used if name.startswith(tuple(parts[place + 1 :]))] == []
 
 
 def test_a_library_is_known_to_its_room_only(house: dict[str, Module]) -> None:

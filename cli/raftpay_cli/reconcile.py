@@ -20,9 +20,9 @@ from raftpay.ledger.types import SETTINGS_VERSION, TIME_MAX
 from raftpay.money.units import units_in
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
-from raftpay.recovery.missing import Choices, lost_refusals
 from raftpay.recovery.rebuilding import Rebuilt, rebuilt
 from raftpay.recovery.reconcile.comparing import Books, Fate
+from raftpay.recovery.reconcile.missing import Choices, lost_refusals
 from raftpay.recovery.reconcile.reconciling import LostFiles, Summary
 from raftpay.recovery.reconcile.reconciling import reconcile as compare
 from raftpay.recovery.reconcile.undoing import Undoing

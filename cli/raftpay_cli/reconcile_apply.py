@@ -10,8 +10,8 @@ from rich.table import Table
 
 from raftpay.client import Client
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.recovery.missing import Choices, Item, all_missing
 from raftpay.recovery.rebuilding import Rebuilt
+from raftpay.recovery.reconcile.missing import Choices, Item, all_missing
 from raftpay.recovery.reconcile.replaying import Plan, bring_back, summed_up
 from raftpay_cli.amounts import show
 from raftpay_cli.exits import ExitCode

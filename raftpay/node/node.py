@@ -75,12 +75,7 @@ class Node:
         # Only a real node has one.
         self.sampler: Sampler | None = None
         if config.backup is not None:
-            from raftpay.recovery.live import (
-                inheriting,
-                shipping,
-                succession,
-                target,
-            )
+            from raftpay.recovery.live import inheriting, shipping, succession, target  # noqa: PLC0415 - slow to load
 
             place = target.Target(replica, config.cluster_id, config.backup, parts.outside)
             self.shipping, self.inheriting = shipping.Shipping(place, name), inheriting.Inheriting(place)

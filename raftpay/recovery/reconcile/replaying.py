@@ -20,8 +20,8 @@ from raftpay.ledger.results import (
 )
 from raftpay.ledger.rules.replays import AHEAD, MALFORMED, STALE
 from raftpay.ledger.types import Step
-from raftpay.recovery.missing import Item, LiveBooks, Verdict
 from raftpay.recovery.reconcile.comparing import is_conclusion
+from raftpay.recovery.reconcile.missing import Item, LiveBooks, Verdict
 from raftpay.recovery.reconcile.reconciling import Tally
 
 # Of one request, unless a single chain is larger. Nodes apply it without compiled code.
