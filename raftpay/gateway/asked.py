@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypeVar
 
-from msgspec import UNSET, Meta, Struct, UnsetType, structs
+from msgspec import Meta, Struct, structs
 
 from raftpay.app import units
 from raftpay.app.requests import Fields
@@ -37,13 +37,11 @@ class Search(Paged, frozen=True):
             max_length=100, description="Only these; repeatable, and without other filters. Also for the ids . and .."
         ),
     ] = []
-    metadata: Annotated[str, Meta(pattern="^[^=]+=", description="KEY=VALUE", examples=["order=1001"])] | UnsetType = (
-        UNSET
-    )
+    metadata: Annotated[str, Meta(pattern=r"^[^=]+=|^\Z", description="KEY=VALUE", examples=["order=1001"])] = ""
 
     @property
     def pair(self) -> dict[str, str] | None:
-        key, _, value = (self.metadata or "").partition("=")
+        key, _, value = self.metadata.partition("=")
         return {key: value} if key else None
 
     def check_only_ids(self) -> None:

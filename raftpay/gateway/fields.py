@@ -25,7 +25,8 @@ Currency = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{1,{CURRENCY_LENGTH_MAX}}
 Whole = Annotated[float, Meta(multiple_of=1, extra_json_schema={"type": "integer"})]
 Code = Annotated[Whole, Meta(ge=0, le=CODE_MAX, description="A category of your own.")]
 Reference = Annotated[str, Meta(max_length=REFERENCE_LENGTH_MAX)]
-Wanted = Annotated[Reference, Meta(min_length=1)]
+# Generated clients send the declared default of a filter, which is empty.
+CurrencyFilter = Annotated[str, Meta(pattern=rf"^[A-Z0-9._-]{{0,{CURRENCY_LENGTH_MAX}}}\Z", examples=["EUR"])]
 Key = Annotated[str, Meta(min_length=1, max_length=METADATA_KEY_LENGTH_MAX)]
 Value = Annotated[str, Meta(max_length=METADATA_VALUE_LENGTH_MAX)]
 Metadata = Annotated[dict[Key, Value], Meta(max_length=METADATA_PAIRS_MAX)]

@@ -62,16 +62,19 @@ def test_adjacent_periods_neither_overlap_nor_leave_a_gap(zone, ends, web):
     [
         "accounts/ann/balance?at=2024-01-31+01:00",
         "transfers?to=2024-01-31+0100&limit=1",
-        "transfers?reference=",
-        "accounts?reference=",
     ],
 )
-def test_a_mangled_or_empty_filter_is_refused(path, web):
+def test_a_mangled_filter_is_refused(path, web):
     assert web("GET", f"/v1/{path}")["field"] == re.search(r"\?(\w+)", path)[1]
 
 
 def test_a_space_that_an_encoder_wrote_as_plus_is_a_space(web):
     assert web.get("/v1/accounts/ann/balance?" + urlencode({"at": "2024-04-01 00:00"}))["balance"] == "6"
+
+
+@pytest.mark.parametrize("path", ["/v1/accounts", "/v1/transfers"])
+def test_the_declared_defaults_of_filters_are_accepted(path, web):
+    assert web.get(f"{path}?reference=&currency=&metadata=").status == 200
 
 
 def test_an_empty_amount_does_not_mean_all():

@@ -15,11 +15,11 @@ from raftpay.gateway.fields import (
     Amount,
     Code,
     Currency,
+    CurrencyFilter,
     Key,
     Metadata,
     Reference,
     Value,
-    Wanted,
     When,
 )
 from raftpay.gateway.problems import ProblemError, problem, problem_of, refusal
@@ -55,9 +55,9 @@ class AccountChange(Asked, frozen=True):
 
 class AccountSearch(Search, frozen=True):
     prefix: Annotated[str, Meta(max_length=64, description="Of the id.")] = ""
-    currency: Currency | UnsetType = UNSET
+    currency: CurrencyFilter = ""
     status: Literal["", "open", "frozen", "closed"] = ""
-    reference: Wanted | UnsetType = UNSET
+    reference: Reference = ""
 
 
 class At(Asked, frozen=True):

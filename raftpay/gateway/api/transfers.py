@@ -13,12 +13,12 @@ from raftpay.gateway.fields import (
     Amount,
     Code,
     Currency,
+    CurrencyFilter,
     Id,
     Metadata,
     Reference,
     TransferFlagName,
     Until,
-    Wanted,
     When,
     Whole,
 )
@@ -93,8 +93,8 @@ class OfAccount(InPeriod, frozen=True):
 
 
 class TransferSearch(Search, frozen=True, rename={"since": "from", "until": "to"}):
-    reference: Wanted | UnsetType = UNSET
-    currency: Currency | UnsetType = UNSET
+    reference: Reference = ""
+    currency: CurrencyFilter = ""
     since: When = ""
     until: Until = ""
     newest_first: bool = False
