@@ -40,8 +40,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Replay, SpendId, Step
 from raftpay.money.units import setting_of
 from raftpay.payments.register import CURRENCY, FILES, RUNS, note
-from raftpay.recovery import missing
-from raftpay.recovery.reconcile import replaying
+from raftpay.recovery.reconcile import missing, replaying
 from raftpay.recovery.reconcile.missing import Choices, all_missing, events_since
 from raftpay.recovery.reconcile.reconciling import reconcile
 from raftpay.recovery.reconcile.replaying import bring_back, summed_up
