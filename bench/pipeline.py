@@ -172,7 +172,7 @@ class Pipeline:
             await asyncio.sleep(1)
             async with await nats.connect(url := f"nats://{LOOPBACK}:{port}") as bus:
                 await bus.jetstream().add_stream(name="S", subjects=["raftpay.>"])
-                return await self._relayed(f'[nats.bus]\nurl = "{url}"', delivered)
+                return await self._relayed(f'[nats.bus]\nurl = "{url}"\nin_flight = 512', delivered)
 
     async def requests(self, load: str) -> float:
         async def keep_asking() -> None:

@@ -93,7 +93,7 @@ class Nats(Endpoint, frozen=True, kw_only=True):
     stream: Name | None = None
     replicas: Annotated[int, Meta(ge=1, le=5)] | None = None
     credentials_file: str = ""
-    in_flight: Annotated[int, Meta(ge=1, le=4096)] = 512
+    in_flight: Annotated[int, Meta(ge=1, le=4096)] = 1
 
     def __post_init__(self) -> None:
         if self.replicas and not self.stream:

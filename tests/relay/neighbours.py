@@ -166,7 +166,7 @@ class Brokers:
         self._processes[name].wait()
 
     def table(self, more="", *, name="bus", url=""):
-        return f'[nats.{name}]\nurl = "{url or self.url}"\nstream = "S"\nafter = "start"\n{more}\n'
+        return f'[nats.{name}]\nurl = "{url or self.url}"\nstream = "S"\nin_flight = 512\nafter = "start"\n{more}\n'
 
     async def connect(self):
         return await nats.connect(self.url.split(","), reconnect_time_wait=0.05)
