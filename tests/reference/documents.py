@@ -5,6 +5,8 @@ import io
 import json
 import shlex
 import shutil
+import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
@@ -95,6 +97,9 @@ def documents():
 
 
 def _document(line):
+    if "--detach" in line:
+        # In a process of its own, because the cluster outlives the command.
+        return json.loads(subprocess.check_output([sys.executable, "-m", "raftpay_cli", "--json", *line.split()]))
     with contextlib.redirect_stdout(io.StringIO()) as out, contextlib.redirect_stderr(io.StringIO()) as said:
         run(["--json", "--deadline", "60", *shlex.split(line)])
     assert out.getvalue(), f"{line}: {said.getvalue()}"

@@ -150,7 +150,7 @@ REMOVALS: Final = (
         "a cut is not announced before it is made",
         (Around(Marks.store_durably, announce_no_cut, within=Journal._cut),),
         faults=("torn", "exile"),
-        first=30,
+        first=50,
     ),
     Removal(
         "finish-cut",
