@@ -143,8 +143,8 @@ class CreateTransferResult(Result):
         "An imported event must be in the past: give it a timestamp before the ledger's time.")
     RESERVED_FLAG = 8, DEFINITE, None, "Clear the flag bits that have no meaning for a transfer in this release."
     ID_INVALID = 9, DEFINITE, "RF01", (
-        "Give an id of 1 to 64 printable ASCII characters without spaces; a UUIDv7 is a good one. A transaction whose "
-        "legs are named after it needs room for their numbers: give it at most 60.")
+        "Give an id of 1 to 64 printable ASCII characters without spaces; a UUIDv7 is a good one. A transaction with "
+        "unnamed legs may have at most 60.")
     EXISTS_WITH_DIFFERENT_FLAGS = 10, DEFINITE, "AM05", _taken("different flags")
     EXISTS_WITH_DIFFERENT_TARGET_ID = 11, DEFINITE, "AM05", _taken("a different target_id")
     EXISTS_WITH_DIFFERENT_TIMEOUT = 12, DEFINITE, "AM05", _taken("a different timeout_s")

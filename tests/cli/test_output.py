@@ -64,7 +64,7 @@ QUESTIONS = {
 }
 # These last; how they end is tried in test_up.py, test_demo.py and tests/drills.
 DRILLS = {("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site")}
-LASTING = {("node", "run"), ("demo",), ("serve",), ("relay", "run"), *DRILLS}
+LASTING = {("node", "run"), ("demo",), ("serve",), ("relay", "run"), ("drill", "system"), *DRILLS}
 # A lost token would be lost for ever, so it is printed first; `access remove` needs TLS and is tried in test_access.py.
 ACCESS = {("access", "add"), ("access", "remove")}
 # Made by the function that makes `account freeze`, `local kill` and `standby promote`, with another verb.
@@ -117,6 +117,7 @@ CHANGES = [
     "restore --from file://{folder}",
     "up --detach",
     "open --yes",
+    "admit --yes",
     "down",
     "restore --from file://{folder}",
     "standby promote --accept-loss",

@@ -81,7 +81,9 @@ def test_a_checked_request_knows_its_size_and_its_events() -> None:
 
     checked = check_create_transfers(events)
 
-    assert checked == CheckedRequest(checked.encoded, size_bytes=len(events) + 2, event_count=3)
+    assert checked == CheckedRequest(
+        checked.encoded, size_bytes=len(events) + 2, event_count=3, is_plain=checked.is_plain
+    )
 
 
 # ---- the door --------------------------------------------------------------------------------------------------------

@@ -112,8 +112,8 @@ def test_a_read_without_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_an_answer_that_is_older_than_the_question_allows_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def submit_recent(reads: LinearizableReads, call: Call, steps: Iterator[None], *, age_max_s: float) -> None:
-        reads.submit_local(call, steps)
+    def submit_recent(reads: LinearizableReads, call: Call, steps: Iterator[None], *, age_max_s: float, **how) -> None:
+        reads.submit_local(call, steps, **how)
 
     monkeypatch.setattr(LinearizableReads, "submit_recent", submit_recent)
 
