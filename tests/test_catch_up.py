@@ -7,6 +7,8 @@ tests/failpoints.
 import time
 from pathlib import Path
 
+import pytest
+
 from raftpay.client import Client
 from raftpay.ledger.types import Account, Transfer
 from raftpay.local.cluster import LocalCluster
@@ -53,6 +55,7 @@ def wait_level(cluster: LocalCluster, name: str) -> None:
     raise AssertionError(f"{name} does not catch up")
 
 
+@pytest.mark.long
 def test_a_node_killed_within_a_fetch_goes_on_with_it_and_then_restarts_from_its_snapshot(tmp_path: Path) -> None:
     with (
         LocalCluster(tmp_path, settings=SETTINGS) as cluster,

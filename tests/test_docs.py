@@ -231,6 +231,7 @@ def test_the_fragments_of_a_page_compile(page: Path) -> None:
         assert compile(block, name_of(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page", [page for page in PAGES if blocks(page, "python")], ids=name_of)
 def test_the_examples_of_a_page_print_what_they_say(page: Path, cluster: LocalCluster, tmp_path: Path) -> None:
     program = "\n".join(blocks(page, "python"))
@@ -242,6 +243,7 @@ def test_the_examples_of_a_page_print_what_they_say(page: Path, cluster: LocalCl
     assert (done.stdout.splitlines(), done.stderr) == (PRINTED.findall(program), "")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "page", [ROOT / "README.md", ROOT / "docs/start.md", ROOT / "docs/guides/http.md"], ids=name_of
 )

@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
+
 EXAMPLES = Path(__file__).resolve().parent.parent / "examples"
 PROGRAMS = Path(sys.prefix, "programs")
 

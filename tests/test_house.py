@@ -164,6 +164,7 @@ def house() -> dict[str, Module]:
     return {module.name: module for module in modules}
 
 
+@pytest.mark.long
 def test_a_door_opens_only_downward(house: dict[str, Module]) -> None:
     wrong = []
     for module in house.values():

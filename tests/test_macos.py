@@ -33,6 +33,7 @@ store.rest()
 """
 
 
+@pytest.mark.long
 def test_a_local_cluster_pays_and_ends_with_its_supervisor(tmp_path: Path) -> None:
     # Too long for the address of a unix socket.
     folder = tmp_path / ("long" * 30)

@@ -25,6 +25,9 @@ from tests.node.test_health_port import get
 from tests.reference import conditions
 from tests.test_docs import anchors
 
+pytestmark = pytest.mark.long
+
+
 ROOT = Path(__file__).resolve().parent.parent
 ALERTS = ROOT / "deploy/alerts.yaml"
 RULES = {rule["alert"]: rule for rule in yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]}

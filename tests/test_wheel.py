@@ -36,6 +36,7 @@ def test_a_wheel_with_the_compiled_ledger_is_for_other_machines_too(tmp_path: Pa
     assert len(modules) == 2
 
 
+@pytest.mark.long
 def test_without_a_compiler_there_is_a_wheel_and_one_warning(tmp_path: Path) -> None:
     wheel, said = built(tmp_path, "*.so")
 

@@ -36,6 +36,7 @@ def times(client):
     return itertools.count(borders[-1] + 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.parametrize("ends", [("03-31", "04-30"), ("04-01T00:00", "05-01T00:00")])
 def test_adjacent_periods_neither_overlap_nor_leave_a_gap(zone, ends, web):

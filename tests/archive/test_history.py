@@ -310,6 +310,7 @@ def test_a_damaged_lookup_file_on_a_full_disk_is_made_again_in_memory() -> None:
     assert told == []
 
 
+@pytest.mark.long
 def test_a_read_may_make_a_lookup_file_again_at_any_step_of_a_scrub_that_does() -> None:
     """Seed 120112531 of the simulator: both wrote the same temporary file."""
     for steps in itertools.count():

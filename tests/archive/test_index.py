@@ -275,6 +275,7 @@ def test_runs_are_not_merged_past_what_their_offsets_can_tell_apart(monkeypatch)
     assert [len(one.segments) for one in archive.index.runs] == [2] * 4
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("page", ["filter", "leaf", "root", "gone", "unreadable", "another's"])
 def test_a_damaged_run_costs_time_and_no_answer_and_is_rebuilt_as_it_was(page):
     pair, told = SideBySide(Random(3)), []

@@ -166,6 +166,7 @@ def test_failed_ids_and_segments_can_be_asked_for(sealed: Sealed) -> None:
     ]
 
 
+@pytest.mark.long
 def test_ordinary_questions_pass(sealed: Sealed) -> None:
     for query in (
         "DESCRIBE transfers",
@@ -227,6 +228,7 @@ def test_nothing_can_be_written(sealed: Sealed, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.long
 def test_no_other_file_can_be_read(sealed: Sealed, tmp_path: Path) -> None:
     secret = tmp_path / "secret.csv"
     secret.write_text("a,b\n1,2\n")

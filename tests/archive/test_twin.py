@@ -55,6 +55,7 @@ def check_statements(pair: SideBySide, dice: Random) -> None:
         assert account.id == name
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_books_whose_past_is_in_files_answer_as_the_twin_does(seed: int) -> None:
     dice, maker = Random(seed), CommandMaker(has_long_batches=True)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from click.testing import Result
 
 from raftpay import TransferQuery
@@ -82,6 +83,7 @@ def test_access_is_given_used_taken_back_and_on_record(tmp_path: Path) -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_bench_needs_access_to_its_own_accounts_only_once_they_are_open(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, admin, tls):

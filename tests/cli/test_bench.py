@@ -34,6 +34,7 @@ def balances(cluster: LocalCluster) -> dict[str, int]:
     return {account.id: account.credits_posted - account.debits_posted for account in found}
 
 
+@pytest.mark.long
 def test_every_load_is_measured_and_leaves_balances_of_zero(cluster: LocalCluster) -> None:
     done = raftpay("bench", "--json", *SMALL, "--yes", "--out", "a.json")
 

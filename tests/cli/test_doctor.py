@@ -38,6 +38,7 @@ def follower_of(cluster):
     return next(name for name in cluster.names if name != leader)
 
 
+@pytest.mark.long
 def test_a_slow_disk_is_found_and_can_be_asked_about_after_a_restart(cluster, raftpay):
     name = follower_of(cluster)
 

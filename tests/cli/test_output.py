@@ -185,6 +185,7 @@ def test_every_command_changes_nothing_or_is_tried_with_a_full_disk() -> None:
     ] == []
 
 
+@pytest.mark.long
 def test_what_has_changed_something_ends_with_0_though_the_disk_is_full(full: int, tmp_path: Path) -> None:
     prepared = LocalCluster("raftpay-data", settings=QUICK)
     prepared.open()
@@ -220,6 +221,7 @@ def test_nobody_is_given_access_whose_token_cannot_be_written(full: int) -> None
     assert "Nobody was given access" in done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("way", ["full", "closed", "unread", "all closed"])
 def test_a_transfer_whose_output_is_lost_is_made_once_and_named(
     way: str, cluster: LocalCluster, full: int, unread: int

@@ -101,6 +101,7 @@ def run_up(*words: str) -> Iterator[Up]:
         up.stderr.close()
 
 
+@pytest.mark.long
 def test_up_says_where_everything_is_and_ctrl_c_stops_it() -> None:
     prepare()
     with run_up() as up:
@@ -135,6 +136,7 @@ def test_ctrl_c_during_the_start_leaves_nothing_running() -> None:
     prepare()
 
 
+@pytest.mark.long
 def test_after_up_was_killed_nothing_runs_and_it_starts_again() -> None:
     prepare()
     with run_up() as up:
@@ -154,6 +156,7 @@ def test_after_up_was_killed_nothing_runs_and_it_starts_again() -> None:
     assert not any(is_alive(pid) for pid in up.pids().values())
 
 
+@pytest.mark.long
 def test_nodes_are_killed_paused_and_started_through_the_supervisor() -> None:
     prepare()
     with run_up() as up:
@@ -211,6 +214,7 @@ def test_a_node_that_dies_by_itself_is_reported_and_a_second_signal_kills_the_ot
     assert not any(is_alive(pid) for pid in up.pids().values())
 
 
+@pytest.mark.long
 def test_a_detached_cluster_is_stopped_by_down(monkeypatch: pytest.MonkeyPatch) -> None:
     # Longer than the name of a socket may be.
     long_name = "/".join(["a-name-of-some-length"] * 8)
@@ -286,6 +290,7 @@ def test_data_that_is_gone_is_an_error_and_no_new_ledger_unless_asked_for() -> N
         up.wait_ready()
 
 
+@pytest.mark.long
 def test_a_cluster_that_is_run_by_hand_is_founded_once() -> None:
     cluster = prepare()
     (cluster.directory / NEW_NAME).unlink()

@@ -31,6 +31,7 @@ LIMIT_S = 120.0
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("patch", "loop"),
     [
@@ -273,6 +274,7 @@ def serving(folder: Path, node: str, arguments: list[str], files: tuple[int, ...
     assert "Traceback" not in (folder / "log").read_text()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("worker", ["sync", "gthread", "gevent"])
 def test_gunicorn_workers_use_the_client_that_was_preloaded(worker: str, tmp_path: Path) -> None:
     def order(id_: str) -> bytes:
@@ -289,6 +291,7 @@ def test_gunicorn_workers_use_the_client_that_was_preloaded(worker: str, tmp_pat
             assert list(pool.map(order, IDS)) == [b"created"] * 6
 
 
+@pytest.mark.long
 def test_celery_workers_use_the_client_of_their_parent(tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(TASKS)
     command = "celery --app tasks worker --pool prefork --concurrency 2 --without-mingle --without-gossip"

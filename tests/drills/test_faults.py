@@ -9,6 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from raftpay.drills.folder import PAGE_NAME
 from raftpay.drills.history import JSON_NAME
 from raftpay.drills.strikes import ISOLATED_KINDS, KINDS
@@ -17,6 +19,7 @@ from raftpay_cli.exits import ExitCode
 COMMAND = [sys.executable, "-m", "raftpay_cli", "drill", "faults", "--minutes", "0"]
 
 
+@pytest.mark.long
 def test_nothing_acknowledged_is_lost_or_doubled(tmp_path: Path) -> None:
     ended = subprocess.run(
         [*COMMAND, "--json", "--out", str(tmp_path)], capture_output=True, text=True, timeout=240, check=False

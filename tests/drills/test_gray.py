@@ -37,6 +37,7 @@ HEALED = Case(
 )
 
 
+@pytest.mark.long
 def test_a_leader_on_slow_links_is_diagnosed_and_replaced_and_no_payment_is_lost(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "raftpay_cli", "drill", "gray", "--kinds", "link", "--on", "leader"]
 

@@ -51,6 +51,8 @@ from tests.export.ledgers import (
     table,
 )
 
+pytestmark = pytest.mark.long
+
 
 def exported(path, folder, *until, leader=None):
     with node_source(path, leader, SIZES) as source:

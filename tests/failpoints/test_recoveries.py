@@ -3,9 +3,12 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.failpoints.cluster import ROOT
 
 
+@pytest.mark.long
 def test_no_node_starts_with_part_of_the_books_wherever_a_recovery_is_killed() -> None:
     command = [sys.executable, "-m", "tests.failpoints.recoveries", "--every", "50"]
 

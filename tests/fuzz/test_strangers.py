@@ -16,6 +16,7 @@ def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Ports]:
     ports.close()
 
 
+@pytest.mark.long
 @settings(max_examples=500)
 @given(data=st.data())
 def test_no_stranger_achieves_anything(ports: Ports, data: st.DataObject) -> None:

@@ -20,6 +20,9 @@ from tests.gateway.browser import Browser, raftpay_up
 from tests.gateway.web import in_thread
 from tests.test_planted_faults import with_money_from_nowhere
 
+pytestmark = pytest.mark.long
+
+
 HOSTILE = '<img src=x onerror="throw 1"><script>throw 2</script>'
 HOSTILE_ID = "<b>x</b>/#?&%41"
 KILL = {"node": "leader", "action": "kill"}

@@ -12,6 +12,7 @@ from tests.gateway import kills
 from tests.gateway.web import Http, in_process
 
 
+@pytest.mark.long
 def test_what_payers_were_last_told_is_true_although_leaders_and_gateways_are_killed(cluster):
     statuses = kills.run(cluster, 2)
 

@@ -40,6 +40,7 @@ def after(addresses, old_lineage, old_cursor):
         assert web.pay("t3", "a", "b", 1).headers["Raftpay-Lineage"] == lineage != old_lineage
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_copy", [False, True])
 def test_a_new_gateway_refuses_writes_until_it_or_its_caller_is_told(run_cluster, tmp_path, is_copy):  # noqa: F811
     (target := tmp_path / "target").mkdir()

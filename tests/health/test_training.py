@@ -24,6 +24,7 @@ def fault(node, cause, first, last):
 with_tree = pytest.mark.skipif(not find_spec("sklearn"), reason="only `make doctor` installs scikit-learn")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("fit", "count"), [(limit_models, 2), pytest.param(candidates, 3, marks=with_tree)])
 def test_each_kind_of_model_learns_a_fault_from_its_label(fit, count):
     story = Story().change("n2", 20, 100, fsync_s=0.05, fsync_mean_s=0.05)

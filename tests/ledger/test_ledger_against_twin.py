@@ -149,6 +149,7 @@ def counts_of_run(seed: int) -> Counter[str]:
     return pair.counts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [*SEEDS, *FRESH_SEEDS])
 def test_a_run_of_commands_is_answered_as_the_twin_answers_it(seed: int) -> None:
     counts = counts_of_run(seed)

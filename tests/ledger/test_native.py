@@ -54,6 +54,7 @@ def logged(command: Command) -> bytes:
     return bytes((COMMAND_VERSION,)) + msgspec.msgpack.encode(command)
 
 
+@pytest.mark.long
 def test_compiled_and_python_ledgers_agree_on_random_commands() -> None:
     counts = compare(SEEDS)
 
@@ -62,6 +63,7 @@ def test_compiled_and_python_ledgers_agree_on_random_commands() -> None:
     assert min(counts[name] for name in COMMON) > 100
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_both_paths_leave_every_cell_the_same_after_odd_batches(seed: int) -> None:
     dice, maker = Random(seed), CommandMaker(has_long_batches=True)

@@ -148,6 +148,7 @@ def test_access_by_certificate_is_taken_back_by_name(tmp_path: Path) -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_access_outlives_restarts_from_snapshots(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, admin, tls):
@@ -180,6 +181,7 @@ async def call_as_stranger(node: Node, tls: Path) -> tuple[asyncio.StreamReader,
     return await asyncio.open_connection(host, port, ssl=call.context, server_hostname=call.name)
 
 
+@pytest.mark.long
 def test_strangers_may_log_in_and_nothing_else(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rpc, "STRANGERS_MAX", 2)
     monkeypatch.setattr(rpc, "LOG_IN_TIMEOUT_S", 0.5)

@@ -51,6 +51,7 @@ def read_until(process: "subprocess.Popen[bytes]", text: str) -> str:
     return line
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pipe", ["full", "closed"])
 def test_a_node_whose_log_is_not_read_answers_and_ends_when_its_data_is_deleted(
     config: ClusterConfig, pipe: str

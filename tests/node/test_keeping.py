@@ -37,6 +37,7 @@ def rot(file: Path) -> None:
     file.write_bytes(data)
 
 
+@pytest.mark.long
 def test_whatever_the_target_loses_or_damages_is_repaired_or_reported(
     run_cluster: RunCluster, target: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -37,6 +37,7 @@ async def ending(process: asyncio.subprocess.Process) -> tuple[int | None, str]:
     return process.returncode, " ".join(said.decode().split())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_lost", [False, True], ids=["switch", "promotion"])
 def test_pay_follows_a_switch_and_reports_a_loss(
     both: Both, tmp_path: Path, is_lost: bool, monkeypatch: pytest.MonkeyPatch

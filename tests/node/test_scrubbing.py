@@ -202,6 +202,7 @@ def test_an_entry_that_nobody_has_any_more_is_compacted_away(run_cluster: RunClu
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_damaged_snapshot_is_made_anew(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         settings = "[snapshot]\nlog_bytes_max = 65536\ntail_bytes = 0\n" + BUSY
@@ -226,6 +227,7 @@ def test_a_damaged_snapshot_is_made_anew(run_cluster: RunCluster) -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", [0, 1000])
 def test_a_damaged_segment_of_history_is_fetched_from_a_peer(run_cluster: RunCluster, place: int) -> None:
     async def scenario() -> None:

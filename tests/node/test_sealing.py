@@ -242,6 +242,7 @@ COMPACTING = (
 )
 
 
+@pytest.mark.long
 def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: RunCluster) -> None:
     async def scenario() -> None:
         async with run_cluster(COMPACTING, start=False) as cluster:

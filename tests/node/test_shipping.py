@@ -36,6 +36,7 @@ def ships(node: Node) -> bool:
     return node.shipping.info.is_shipping
 
 
+@pytest.mark.long
 def test_what_is_paid_is_in_the_backup_whoever_ships_it(run_cluster: RunCluster, tmp_path: Path) -> None:
     target = tmp_path / "target"
     target.mkdir()

@@ -6,6 +6,8 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
+
 from raftpay.client import Client
 from raftpay.local.cluster import LocalCluster
 from raftpay.payments import Acknowledgement, Noun, PayOptions, PayRun, Summary, check_file, pay_file
@@ -81,6 +83,7 @@ def test_a_killed_worker_and_a_killed_leader_lose_nothing_and_double_nothing(
     assert_paid_once(cluster, made.payments, before)
 
 
+@pytest.mark.long
 def test_a_killed_parent_is_resumed_by_running_it_again(cluster: LocalCluster, tmp_path: Path) -> None:
     made = sample(tmp_path, cluster, seed=2)
     # Without the column of ids, so that they are made from the lines.

@@ -36,6 +36,7 @@ def payments(data, **layout):
     ]
 
 
+@pytest.mark.long
 def test_known_payments_in_random_dialects_are_read_exactly_or_refused():
     refused, count = {True: [], False: []}, Counter()
     for seed in range(1200):

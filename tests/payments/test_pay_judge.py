@@ -8,6 +8,7 @@ from tests.payments.pay_judge import judge
 
 
 # Commands interrupted at once, and killed workers, leave sockets behind until their process ends, which is this one.
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("first", range(0, 24, 8))
 def test_a_payer_who_follows_the_advice_pays_everybody_once(first: int) -> None:

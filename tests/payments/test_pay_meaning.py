@@ -338,6 +338,7 @@ SAVED_AGAIN = {
 }  # fmt: skip
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("first", "second"), list(pairwise([*SAVED_AGAIN, "a spreadsheet"])))
 def test_the_same_payments_saved_another_way_are_the_same_file(office: Office, first: str, second: str) -> None:
     def pay(name: str, *flags: str) -> int:

@@ -122,6 +122,7 @@ def test_one_worker_keeps_the_order_of_the_file(tmp_path: Path) -> None:
     assert (summary.created, summary.rejected) == (40, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fate", [Fate.HOLD_BEFORE, Fate.HOLD_AFTER], ids=["before", "after"])
 def test_workers_killed_with_batches_in_hand_lose_nothing_and_double_nothing(fate: Fate, tmp_path: Path) -> None:
     with opened(ScriptedNode(lambda number: fate if number > 3 else Fate.ANSWER)) as node:

@@ -59,6 +59,7 @@ def recover(addresses, disks):
         assert (repeated, client.units()) == (["id_already_failed", "exists", "exists", "exists"], {"USDC": 6})
 
 
+@pytest.mark.long
 def test_the_operator_brings_all_back_and_no_single_role_can(run_cluster, tmp_path):  # noqa: F811
     (target := tmp_path / "target").mkdir()
 

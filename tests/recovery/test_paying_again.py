@@ -14,6 +14,7 @@ from tests.payments.test_pay_cluster import PAYMENTS, assert_paid_once, posted, 
 from tests.recovery.test_whole_way import raftpay
 
 
+@pytest.mark.long
 def test_the_gap_is_filled_and_nothing_is_paid_twice(tmp_path: Path) -> None:
     (tmp_path / "backup").mkdir()
     url = (tmp_path / "backup").as_uri()

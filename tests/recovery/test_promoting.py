@@ -46,6 +46,7 @@ def cut_off_and_replace(old: LocalCluster, way: Path, new: LocalCluster) -> None
         assert [record is None for record in here] == late
 
 
+@pytest.mark.long
 def test_nothing_is_acknowledged_behind_the_fence(tmp_path: Path) -> None:
     target, way = tmp_path / "target", tmp_path / "way"
     target.mkdir()

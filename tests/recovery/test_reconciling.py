@@ -71,6 +71,7 @@ def column(path: Path, name: str) -> list[str]:
         return [row[name] for row in csv.DictReader(file)]
 
 
+@pytest.mark.long
 def test_what_a_restore_has_lost_is_listed_and_brought_back(tmp_path: Path) -> None:
     (tmp_path / "backup").mkdir()
     url, lost, decide = (tmp_path / "backup").as_uri(), tmp_path / "lost.csv", tmp_path / "lost.decide.csv"

@@ -54,6 +54,7 @@ def pay_until_the_end(cluster: LocalCluster, *, is_stale: bool) -> tuple[str, Pa
     return left, payers
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_stale", [False, True])
 def test_all_that_was_certainly_acknowledged_is_in_the_new_books(tmp_path: Path, is_stale: bool) -> None:
     with LocalCluster(tmp_path / "old", settings=QUICK) as old:

@@ -269,6 +269,7 @@ def test_subprocesses_of_tests_know_only_a_dead_endpoint_and_dummy_keys() -> Non
     assert json.loads(subprocess.check_output([sys.executable, "-c", program])) == ENVIRONMENT
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("bucket")
 def test_the_real_server_of_the_tests_listens_on_loopback_only(s3_server: S3Server) -> None:
     process = Path(f"/proc/{s3_server.pid}")

@@ -102,6 +102,7 @@ def test_empty_subfolders_are_removed_and_a_writer_makes_them_again(
     assert store.list("log") == {"1/1/new": 3}
 
 
+@pytest.mark.long
 def test_of_many_writers_one_creates_an_object(store: Store) -> None:
     check_put_new(store)
     # The S3 server lets each writer who meets its lock wait for two seconds.
@@ -167,6 +168,7 @@ def test_what_a_killed_writer_left_is_found_a_day_later(tmp_path: Path) -> None:
     assert left_over(store, now_ns + day_ns + 1) == [f"parts/{now_ns}-1"]
 
 
+@pytest.mark.long
 def test_a_place_that_cannot_be_used_is_named(tmp_path: Path, bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = "expected file:///FOLDER with the whole path, or s3://BUCKET/PREFIX"
     for url, complaint in (

@@ -24,6 +24,7 @@ def sale(id_, *legs, **more):
     return Transaction(id_, [Transfer("", debit, credit, 5) for debit, credit in legs], **more)
 
 
+@pytest.mark.long
 def test_a_restore_keeps_them_and_their_cursors_and_gets_back_what_it_lost(tmp_path: Path):
     (tmp_path / "backup").mkdir()
     url, config = (tmp_path / "backup").as_uri(), tmp_path / "new" / "cluster.toml"

@@ -99,6 +99,7 @@ FILES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_whole", [False, True], ids=["half", "whole"])
 def test_a_file_is_paid_once_with_each_option_of_that_release(
     is_whole: bool, office: Office, code_of: Callable[[Release], Code]

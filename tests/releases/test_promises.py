@@ -17,6 +17,9 @@ from tests.export.ledgers import balances_of, by_duckdb, by_pyarrow
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, Release, finish
 from tests.releases.user import BULK
 
+pytestmark = pytest.mark.long
+
+
 CodeOf = Callable[[Release], Code]
 MakeNodes = Callable[..., Nodes]
 

@@ -39,6 +39,7 @@ def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness() -> 
     assert any("the operator undeletes" in line for line in lines)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "removal", [one for one in (*backups.REMOVALS, *standbys.REMOVALS) if one.violation], ids=lambda one: one.name
 )

@@ -100,6 +100,7 @@ def test_a_node_may_truncate_only_what_was_committed_after_its_term() -> None:
         invariants.cutting(life.journal, index)
 
 
+@pytest.mark.long
 def test_a_read_without_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     confirm = Reads.confirm
     monkeypatch.setattr(
@@ -203,6 +204,7 @@ def test_damage_that_is_none_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     assert outcome.violation == "scrubbing reports only damage"
 
 
+@pytest.mark.long
 def test_damage_that_is_passed_over_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.replica.scrubbing.items_of", lambda parts: [])
 
@@ -219,6 +221,7 @@ def test_a_node_that_goes_on_with_wrong_books_is_found(monkeypatch: pytest.Monke
     assert "a diverged ledger is noticed" in violations
 
 
+@pytest.mark.long
 def test_a_failing_run_is_shortened_and_still_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StockEngine, "is_ready", property(lambda stock: stock.role == LEADER))
     failed = first_failure(range(30), Plan(0, requests=400))

@@ -25,6 +25,7 @@ def test_every_remedy_is_where_it_can_be_taken_out(removal: Removal) -> None:
         assert removal.mutations
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
@@ -41,6 +42,7 @@ def test_without_a_remedy_a_run_soon_fails(name: str, expected: str) -> None:
     assert found.violation == expected, found
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "name", ["clocks-of-a-majority", "books-compared", "saved-then-believed", "compact-behind-synced", "announce-cut"]
 )
@@ -53,6 +55,7 @@ def test_without_a_remedy_a_run_with_the_faults_that_it_names_soon_fails(name: s
     assert found.violation, found
 
 
+@pytest.mark.long
 def test_with_all_remedies_back_in_place_the_same_runs_pass() -> None:
     with taken_out(REMOVALS[0].mutations):
         pass

@@ -37,6 +37,7 @@ def test_three_nodes_keep_their_promises_under_all_faults(seed: int) -> None:
     assert explain(Plan(seed)) == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 6))
 def test_five_nodes_keep_their_promises_under_all_faults(seed: int) -> None:
     assert explain(Plan(seed, nodes=5)) == ""
@@ -54,6 +55,7 @@ def test_a_deposed_leader_may_replace_a_copy_that_no_commit_has_counted() -> Non
     assert explain(Plan(920833121022, nodes=5, requests=300)) == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_nodes_keep_their_promises_under_one_kind_of_fault(kind: str) -> None:
     assert explain(Plan(FIRST_SEED, kinds=(kind,))) == ""
@@ -97,6 +99,7 @@ def test_the_thousands_of_errors_of_a_cluster_without_a_leader_are_freed_at_once
     assert len(left) <= 1
 
 
+@pytest.mark.long
 def test_what_a_scrub_finds_is_put_right_and_the_disk_is_whole_again() -> None:
     outcomes = [simulate(Plan(seed, kinds=("unreadable",))) for seed in range(8)]
 
@@ -145,6 +148,7 @@ def test_a_run_leaves_the_collector_and_the_log_lines_as_they_were() -> None:
     assert logging.root.manager.disable < logging.CRITICAL
 
 
+@pytest.mark.long
 def test_a_seed_gives_the_same_trace_whatever_the_hash_seed() -> None:
     command = [sys.executable, "-m", "raftpay_cli", "sim", "--seed", "7", "--nodes", "5", "--requests", "300", "--json"]
 
@@ -165,6 +169,7 @@ def test_a_change_of_members_may_follow_in_the_turn_that_commits_the_one_before(
     assert outcome.violation == ""
 
 
+@pytest.mark.long
 def test_what_was_acknowledged_counts_while_something_before_it_is_mended() -> None:
     """Seed 3300100: the checks, which ask for what is synced now, took an entry for one that no majority had."""
     kinds = ("kill", "partition", "exile", "rot", "unreadable", "misdirect", "transfer", "membership")

@@ -3,6 +3,7 @@
 import json
 from itertools import count
 
+import pytest
 from click.testing import CliRunner
 
 from raftpay.sim.faults import IMPOSSIBLE, KINDS, ROLES
@@ -26,6 +27,7 @@ def test_a_tally_is_the_sum_of_its_runs() -> None:
     assert sum(tally.faults.values()) == sum(sum(run.coverage.values()) for run in runs)
 
 
+@pytest.mark.long
 def test_a_run_counts_what_its_nodes_did() -> None:
     counts = simulate(Plan(30_002, requests=2000, kinds=("kill", "partition"))).counts
 

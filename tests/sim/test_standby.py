@@ -80,6 +80,7 @@ def test_a_standby_that_finds_a_gap_once_it_is_the_successor_is_replaced_as_its_
     assert simulation.standby.epoch is not None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("who", ["leaders", "all"])
 @pytest.mark.parametrize("step", STEPS)
 def test_a_switch_loses_nothing_if_the_power_fails_in_both_clusters_after_any_step(step: str, who: str) -> None:

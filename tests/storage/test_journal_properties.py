@@ -53,6 +53,7 @@ def do(bench: Bench, step: tuple[str, int, int]) -> None:
         calls[name]()
 
 
+@pytest.mark.long
 @settings(STEADY, max_examples=1500)
 @given(losses=LOSSES, seed=st.integers(0, 2**32))
 def test_what_was_synced_survives_any_power_loss_and_the_rest_is_a_clean_prefix(

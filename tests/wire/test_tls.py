@@ -338,6 +338,7 @@ def test_a_stolen_key_opens_nothing_any_more_once_its_ca_is_dropped(made: Path, 
     with_port(folder, test)
 
 
+@pytest.mark.long
 def test_openssl_finds_nothing_wrong_with_a_certificate(made: Path) -> None:
     """The strict rules of newer Pythons, asked of OpenSSL itself."""
     context = ssl.create_default_context(cafile=made / "nodes-ca.crt")
@@ -359,6 +360,7 @@ def test_openssl_finds_nothing_wrong_with_a_certificate(made: Path) -> None:
     with_port(made, test)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("options", "told"),
     [

@@ -65,6 +65,7 @@ def wait_for_line(process: subprocess.Popen[str], part: str) -> None:
     raise AssertionError(f"the demo ended before it said {part!r}")
 
 
+@pytest.mark.long
 def test_a_small_demo_proves_its_books_and_leaves_nothing_running(tmp_path: Path) -> None:
     out, token = tmp_path / "out", uuid.uuid4().hex
     payments = 3000
