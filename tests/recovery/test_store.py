@@ -41,7 +41,7 @@ def acting_as(uid: int, *groups: int) -> Iterator[None]:
         os.setgroups(own_groups)
 
 
-@pytest.fixture(params=["folder", "s3"])
+@pytest.fixture(params=["folder", pytest.param("s3", marks=pytest.mark.long)])
 def store(request: pytest.FixtureRequest, tmp_path: Path) -> Store:
     return open_store(tmp_path.as_uri() if request.param == "folder" else request.getfixturevalue("bucket"))
 
