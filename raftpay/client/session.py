@@ -1,4 +1,4 @@
-"""What a client has on one event loop in one process. async_client.py makes a new one after a fork."""
+"""What a client has on one event loop in one process. core.py makes a new one after a fork."""
 
 import asyncio
 import contextlib

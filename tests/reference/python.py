@@ -47,7 +47,7 @@ def _class(kind: type, omitted: frozenset[str] = frozenset()) -> Iterator[str]:
     yield f"### {kind.__name__}"
     if issubclass(kind, Exception):
         yield f"Subclass of `{kind.__base__.__name__}`."
-    elif "__init__" in vars(kind) and not issubclass(kind, Enum) and not _fields(kind):
+    elif kind is raftpay.AsyncClient or ("__init__" in vars(kind) and not issubclass(kind, Enum) and not _fields(kind)):
         yield _code(_signature(kind.__init__, kind.__name__))
     elif fields := _fields(kind):
         yield _code("\n".join(fields))

@@ -1,0 +1,139 @@
+"""The methods of AsyncClient that are about the cluster: its nodes, its recovery and its access list."""
+
+import hashlib
+from collections.abc import Sequence
+from typing import Unpack, cast
+
+from raftpay import operations as rows
+from raftpay.client.answers import ACCESS_RESULTS
+from raftpay.client.arguments import (
+    invalid,
+)
+from raftpay.client.core import Core
+from raftpay.client.creating import check_known
+from raftpay.client.ids import ALL_ACCOUNTS, new_token
+from raftpay.client.options import Aim, How
+from raftpay.errors import Rejected
+from raftpay.indicators import Samples
+from raftpay.ledger.types import Right, Step
+from raftpay.operations import (
+    AccessInfo,
+    LostEvents,
+    MemberList,
+    NodeStatus,
+    OpenBooks,
+    Opening,
+    Operations,
+    Question,
+    Request,
+    Role,
+    StateDigest,
+)
+
+
+class Admin(Core):
+    async def state_digest(self, *, index: int | None = None, **aim: Unpack[Aim]) -> StateDigest:
+        """Return the digest of one node's whole state, to compare nodes: at equal indexes digests are equal.
+
+        index: the lowest log index that the node must have applied.
+        """
+        return await self._ask(Operations.state_digest, rows.DigestAt(index), **aim)
+
+    async def status(self, **aim: Unpack[Aim]) -> NodeStatus:
+        """Return how a node sees itself and the cluster: the node at `address`, or any of the live ledger."""
+        return await self._ask(Operations.status, Request(), **aim)
+
+    async def indicators(self, *, after_s: float = 0.0, **aim: Unpack[Aim]) -> Samples:
+        """Return a node's indicators, a sample for each second of the last 15 minutes, or those later than after_s."""
+        return await self._ask(Operations.indicators, rows.SamplesAfter(after_s), **aim)
+
+    async def members(self, **aim: Unpack[Aim]) -> MemberList:
+        """Return the members of the cluster as a node sees them: the node at `address`, or a live one."""
+        return await self._ask(Operations.members, Request(), **aim)
+
+    async def add_member(self, name: str, *, peer: str, client: str, deadline_s: float | None = None) -> int:
+        """Add a node, with its two addresses. It receives the log, and votes once it has caught up.
+
+        Returns the index of the log entry.
+
+        If it may have happened, it is not retried but raises OutcomeUnknown: look at the members.
+        """
+        return (await self._ask(Operations.add_member, rows.NewMember(name, peer, client), deadline_s=deadline_s)).index
+
+    async def remove_member(self, name: str, *, deadline_s: float | None = None) -> int:
+        """Remove a node, alive or dead; a leader hands over first. Returns and raises the same as add_member."""
+        return (await self._ask(Operations.remove_member, rows.OldMember(name), deadline_s=deadline_s)).index
+
+    async def hand_over(self, name: str, *, deadline_s: float | None = None) -> int:
+        """Make that voter the leader and return its term. Safe to repeat. Raises Rejected if it cannot take over."""
+        return await self._ask(Operations.hand_over, rows.OldMember(name), deadline_s=deadline_s)
+
+    async def opening(self, *, deadline_s: float | None = None) -> Opening:
+        """Return what `open_books` will do."""
+        return await self._ask(Operations.opening, Request(), deadline_s=deadline_s)
+
+    async def open_books(self, *, replaces: int | None = None, deadline_s: float | None = None) -> None:
+        """Open a restored ledger: from then on it takes writes, and holds that have fallen due expire.
+
+        Unless it is a test copy, that closes the cluster that it was restored from for good (`opening().predecessor`).
+        replaces: that cluster's bootstrap id; needed if it cannot be seen to be down.
+        """
+        # Nodes of release 0.1 take no parameter.
+        asked = cast(OpenBooks, Request()) if replaces is None else OpenBooks(replaces)
+        await self._ask(Operations.open_books, asked, deadline_s=deadline_s)
+
+    async def take_over(self, *, accepts_loss: bool = False, deadline_s: float | None = None) -> None:
+        """Let a standby replace the cluster that it follows, which becomes read-only for good.
+
+        accepts_loss: continue without what the other cluster has not backed up, because it is gone or cut off.
+        """
+        await self._ask(Operations.take_over, rows.TakeOver(accepts_loss), deadline_s=deadline_s)
+
+    async def replay(self, steps: Sequence[Step], *, planned_at: int) -> tuple[int, bytes]:
+        """Bring back lost events, for `raftpay reconcile --apply`. Returns the time, and a number for each event."""
+        return await self._ask(Operations.replay, LostEvents([*steps], planned_at))
+
+    async def admit_writes(self, *, deadline_s: float | None = None) -> None:
+        """Let all gateways take writes again after a loss, as `raftpay admit` does. Safe to repeat."""
+        await self._ask(Operations.admit_writes, Request(), deadline_s=deadline_s)
+
+    async def list_access(self, **how: Unpack[How]) -> list[AccessInfo]:
+        """Return the access list, in the order in which names were added."""
+        return await self._ask(Operations.list_access, Question(), **how)
+
+    async def add_access(
+        self,
+        name: str,
+        role: Role,
+        *,
+        accounts: str = ALL_ACCOUNTS,
+        without: Sequence[Right] = (),
+        token: str = "",
+        deadline_s: float | None = None,
+    ) -> str:
+        """Grant a role to a person or program, and return its token. The cluster stores only the token's hash.
+
+        accounts: limits the role to accounts whose ids begin with this. Leave it out for all accounts: "" is refused.
+        without: rights to withhold from such a payer: "capture" (to post or void holds in its favour), "metadata" (to
+            change that of its accounts).
+        token: one from `raftpay.client.ids.new_token`, if you want to store it before it becomes valid.
+
+        Raises Rejected if the name has or had access. After OutcomeUnknown, remove the name and choose another.
+        """
+        if accounts is ALL_ACCOUNTS:
+            accounts = ""
+        elif not accounts:
+            raise invalid("accounts", f"found {accounts!r}, expected the start of account ids; leave it out for all")
+        token = token or new_token(name)
+        sent = name, role, hashlib.sha256(token.encode()).digest(), accounts
+        request = rows.NarrowAccess(*sent, (*without,)) if without else cast(rows.NarrowAccess, rows.NewAccess(*sent))
+        _, number = await self._ask(Operations.add_access, request, deadline_s=deadline_s)
+        check_known(ACCESS_RESULTS, bytes([number]))
+        result = ACCESS_RESULTS.members[number]
+        if not result.is_ok:
+            raise Rejected(f"{name}: {result.wire_name}. {result.sentence}")
+        return token
+
+    async def remove_access(self, name: str, *, deadline_s: float | None = None) -> None:
+        """Revoke a name's access for good, by token and by certificate. Open connections lose it at once."""
+        await self._ask(Operations.remove_access, rows.OldAccess(name), deadline_s=deadline_s)

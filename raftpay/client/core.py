@@ -1,0 +1,209 @@
+"""What all methods of AsyncClient share: its settings, its session, and the way a request is sent.
+
+routing.py decides whether a request is retried and where it goes, lanes.py how events share requests.
+"""
+
+import asyncio
+import os
+import random
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import Final, Self
+
+import msgspec
+
+from raftpay.client.arguments import (
+    ACCOUNT_EVENTS,
+    TRANSFER_EVENTS,
+    check_address,
+    check_addresses,
+    check_deadline,
+    encode_ids,
+    encode_params,
+    listed,
+)
+from raftpay.client.attempts import carry
+from raftpay.client.connection import Connections
+from raftpay.client.creating import Creation, add_reasons
+from raftpay.client.doubts import Doubts
+from raftpay.client.ledgers import KnownLedger
+from raftpay.client.lookups import LOOKUP_LANES_MAX, SHARED_BYTES_MAX, LookupLane
+from raftpay.client.routing import Effort, Router
+from raftpay.client.session import Session
+from raftpay.client.transactions import TransactionCreation
+from raftpay.errors import ConfigError, ProtocolError, Rejected
+from raftpay.operations import (
+    Asked,
+    Kind,
+    Lookup,
+    Operation,
+    Operations,
+    Question,
+    Read,
+    Reply,
+)
+from raftpay.wire.rpc import decode_value
+from raftpay.wire.tls import call_any_node
+
+DEADLINE_S: Final = 10.0
+SILENCE_S_MAX: Final = 3.0
+CLOSED: Final = "this client is closed: make a new one"
+
+
+class Core:
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        *,
+        deadline_s: float = DEADLINE_S,
+        silence_s_max: float = SILENCE_S_MAX,
+        certificate: Path | str | None = None,
+        token: str = "",
+        zone: str = "",
+        read: Read = "linearizable",
+        lineage: int | None = None,
+    ) -> None:
+        self._zone = zone
+        self._read = read
+        self._addresses: Final = check_addresses(addresses)
+        self._router = Router(self._addresses, random.Random())
+        self.known: Final = KnownLedger(lineage)
+        self._deadline_s = check_deadline(deadline_s)
+        self._silence_s_max = check_deadline(silence_s_max)
+        if token and certificate is None:
+            raise ConfigError("a token is sent over TLS only: name `nodes-ca.crt` of the cluster as the certificate")
+        self._secure = None if certificate is None else partial(call_any_node, certificate, token)
+        if self._secure is not None:
+            self._secure()
+        shared = self._open_session, self._deadline_s
+        refusals = partial(self._look_up, Operations.lookup_refusals, read="linearizable")
+        # The blocking twin uses it, too.
+        self.account_creation: Final = Creation(ACCOUNT_EVENTS, *shared)
+        self.transfer_creation: Final = Creation(TRANSFER_EVENTS, *shared, partial(add_reasons, refusals))
+        self.transaction_creation: Final = TransactionCreation(*shared)
+        # Acts (method and parameters) that were sent and may have happened.
+        self._doubts: Final = Doubts()
+        # Created by the first call, which also ties the client to its event loop.
+        self._session: Session | None = None
+        self._is_closed = False
+
+    async def __aenter__(self) -> Self:
+        self._open_session()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connections. Calls in progress raise NotCommitted or OutcomeUnknown, whichever is true."""
+        self._is_closed = True
+        await self._disconnect()
+
+    def _open_session(self) -> Session:
+        session = self._session
+        if self._is_closed:
+            raise Rejected(CLOSED, code="usage")
+        if session is not None:
+            is_inherited = session.process != os.getpid()
+            if not is_inherited and session.loop is asyncio.get_running_loop():
+                return session
+            if not is_inherited and not session.loop.is_closed():
+                raise Rejected(
+                    "this client is in use on another event loop: make one for each loop, or use raftpay.Client",
+                    code="usage",
+                )
+            for lane in session.lanes.values():
+                lane.doubt_all()
+            session.finalizer()
+            self._router = self._router.afresh()
+        self._session = Session(
+            self,
+            self._router,
+            partial(Connections, secure=self._secure, known=self.known, given=self._addresses),
+            silence_s_max=self._silence_s_max,
+            zone=self._zone,
+            creations=(self.account_creation, self.transfer_creation, self.transaction_creation),
+        )
+        return self._session
+
+    async def _disconnect(self) -> None:
+        """Close the connections. Unless the client is closed, its next call opens new ones."""
+        session, self._session = self._session, None
+        if session is None:
+            return
+        if session.process == os.getpid() and session.loop is asyncio.get_running_loop():
+            session.finalizer.detach()
+            await session.close()
+        else:
+            session.finalizer()
+
+    def _deadline(self, deadline_s: float | None) -> float:
+        return self._deadline_s if deadline_s is None else deadline_s
+
+    async def _look_up(
+        self,
+        operation: Operation[Lookup, list[Reply]],
+        ids: Sequence[str],
+        *,
+        read: Read | None = None,
+        address: str | None = None,
+        deadline_s: float | None = None,
+    ) -> list[Reply]:
+        session = self._open_session()
+        request = Lookup(listed(ids, "ids", str), read=self._read if read is None else read)
+        batch, key = encode_ids(operation, request), (operation.name, request.read)
+        lane = session.lookups.get(key)
+        if lane is None and len(session.lookups) < LOOKUP_LANES_MAX:
+            lane = session.lookups[key] = LookupLane(operation, session.connections, self._router, request.read)
+        # An empty lookup asks something else: whether there is a leader.
+        if lane is None or address is not None or not 0 < len(batch.body) <= SHARED_BYTES_MAX:
+            return await self._ask(operation, request, read=read, address=address, deadline_s=deadline_s)
+        deadline_s = check_deadline(self._deadline(deadline_s))
+        if request.read != "linearizable":
+            session.neighbours.look()
+        return await lane.finish(lane.send(batch, deadline_s))
+
+    async def _ask(
+        self,
+        operation: Operation[Asked, Reply],
+        request: Asked,
+        *,
+        read: Read | None = None,
+        address: str | None = None,
+        deadline_s: float | None = None,
+    ) -> Reply:
+        session = self._open_session()
+        read = self._read if read is None else read
+        if isinstance(request, Question):
+            request = msgspec.structs.replace(request, read=read)
+        params = encode_params(operation, request)
+        deadline_s = check_deadline(self._deadline(deadline_s))
+        # Actions go to the leader, and so do queries about the books, unless any node may answer them.
+        wants_leader = operation.kind is Kind.ACT or (operation.is_about_books and read == "linearizable")
+        if not wants_leader and address is None:
+            session.neighbours.look()
+        effort = Effort(
+            operation.name, operation.kind, self._router, wants_leader=wants_leader, aimed=check_address(address)
+        )
+        effort.is_local = read == "local"
+        # Identifies an action, which carries no id: equal actions have equal parameters.
+        act = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is Kind.ACT else []
+        if self._doubts.has_any(act):
+            effort.doubt()
+        try:
+            async with asyncio.timeout(deadline_s), session.questions:
+                response = await carry(session.connections, effort, lambda: params)
+            answer = decode_value(operation.reply_decoder, response.result)
+        except TimeoutError:
+            raise effort.out_of_time(deadline_s) from None
+        except ProtocolError as error:
+            raise effort.not_understood(f"the answer cannot be read: {error}") from error
+        finally:
+            if effort.may_have_happened:
+                self._doubts.add(act)
+        self._doubts.settle(act)
+        return answer

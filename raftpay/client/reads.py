@@ -1,0 +1,144 @@
+"""The methods of AsyncClient that read the ledger."""
+
+from collections.abc import AsyncIterator, Sequence
+from functools import partial
+from typing import Unpack
+
+from raftpay import operations as rows
+from raftpay.client.arguments import (
+    check_address,
+    check_deadline,
+)
+from raftpay.client.changes import PAGE_EVENTS, async_changes_of
+from raftpay.client.core import Core
+from raftpay.client.options import How
+from raftpay.client.paging import async_items_of
+from raftpay.errors import Rejected
+from raftpay.ledger import (
+    AccountQuery,
+    AccountRecord,
+    AccountsQuery,
+    BalanceRecord,
+    Change,
+    ChangePage,
+    Page,
+    TransactionRecord,
+    TransferQuery,
+    TransferRecord,
+)
+from raftpay.operations import (
+    Operations,
+    Question,
+    TrialBalance,
+)
+
+
+class Reads(Core):
+    async def units(self, **how: Unpack[How]) -> dict[str, int]:
+        """Return the recorded decimals by code, as `to_minor` and `to_decimal` take them."""
+        try:
+            return await self._ask(Operations.units, Question(), **how)
+        except Rejected as error:
+            if error.code != "unsupported":
+                raise
+            return {}  # None can be recorded while a node runs an older release.
+
+    async def lookup_accounts(self, ids: Sequence[str], **how: Unpack[How]) -> list[AccountRecord | None]:
+        """Return the account of each id, in order; None if there is none."""
+        return await self._look_up(Operations.lookup_accounts, ids, **how)
+
+    async def lookup_transfers(self, ids: Sequence[str], **how: Unpack[How]) -> list[TransferRecord | None]:
+        """Return the transfer of each id, in order; None if there is none."""
+        return await self._look_up(Operations.lookup_transfers, ids, **how)
+
+    async def lookup_transactions(self, ids: Sequence[str], **how: Unpack[How]) -> list[TransactionRecord | None]:
+        """Return the transaction of each id, in order; None if there is none, or it was refused."""
+        return await self._look_up(Operations.lookup_transactions, ids, **how)
+
+    async def lookup_refusals(self, ids: Sequence[str], **how: Unpack[How]) -> list[int]:
+        """Return the number of the CreateTransferResult that spent each id, or 0 if none is known."""
+        return await self._look_up(Operations.lookup_refusals, ids, **how)
+
+    async def account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> Page[TransferRecord]:
+        """Return one page of an account's transfers. `iter_account_transfers` returns them all."""
+        return await self._ask(Operations.account_transfers, rows.OfAccount(query), **how)
+
+    async def account_balances(self, query: AccountQuery, **how: Unpack[How]) -> Page[BalanceRecord]:
+        """Return one page of an account's balances after each transfer. `iter_account_balances` returns them all."""
+        return await self._ask(Operations.account_balances, rows.OfAccount(query), **how)
+
+    async def balance_at(self, account_id: str, time: int, **how: Unpack[How]) -> BalanceRecord | None:
+        """Return the balances of an account at a time (nanoseconds since the epoch), or None if it did not exist."""
+        return await self._ask(Operations.balance_at, rows.BalanceAt(account_id, time), **how)
+
+    async def query_transfers(self, query: TransferQuery, **how: Unpack[How]) -> Page[TransferRecord]:
+        """Return one page of the transfers that match the query.
+
+        A page can be empty although later pages have matches: follow its cursor, or use `iter_transfers`.
+        """
+        return await self._ask(Operations.query_transfers, rows.OfTransfers(query), **how)
+
+    async def list_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Page[AccountRecord]:
+        """Return one page of the accounts, in order of creation. `iter_accounts` returns them all."""
+        return await self._ask(Operations.list_accounts, rows.OfAccounts(query), **how)
+
+    def iter_account_transfers(self, query: AccountQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
+        """Yield all matching transfers of one account. `query.limit` and the deadline apply to each page."""
+        return async_items_of(self.account_transfers, query, how)
+
+    def iter_account_balances(self, query: AccountQuery, **how: Unpack[How]) -> AsyncIterator[BalanceRecord]:
+        """Yield the balances of one account after each matching transfer, page by page."""
+        return async_items_of(self.account_balances, query, how)
+
+    def iter_transfers(self, query: TransferQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
+        """Yield all transfers that match the query, page by page. Use this to search, as a page can be empty."""
+        return async_items_of(self.query_transfers, query, how)
+
+    def iter_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> AsyncIterator[AccountRecord]:
+        """Yield all accounts that match the query, in order of creation, page by page."""
+        return async_items_of(self.list_accounts, query, how)
+
+    def changes(
+        self,
+        after: str = "start",
+        *,
+        follow: bool = True,
+        limit: int = PAGE_EVENTS,
+        internal: bool = True,
+        **how: Unpack[How],
+    ) -> AsyncIterator[Change]:
+        """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails.
+
+        after: the `cursor` of the last event that you have handled; "start"; "end" (as of the first iteration); or
+            f"@{time_ns}", to begin with the first event of that time or later.
+        follow: pass False to stop at the end. limit: events per request.
+        internal: pass False to leave out raftpay's own events (`Change.is_internal`).
+
+        Raises CursorLost if a restore has lost that event, and NotCommitted if no node answers within the deadline:
+        call it again with your last cursor.
+        """
+        return async_changes_of(partial(self.changes_page, limit=limit, internal=internal, **how), after, follow=follow)
+
+    async def changes_page(
+        self,
+        after: str = "start",
+        *,
+        wait_s: float = 0.0,
+        limit: int = PAGE_EVENTS,
+        internal: bool = True,
+        **how: Unpack[How],
+    ) -> ChangePage:
+        """Return the next events after a cursor. Arguments and errors are those of `changes`.
+
+        wait_s: if there are none yet, wait up to this long for one, in addition to the deadline.
+        """
+        # Waiting makes up for an answer that is a little old.
+        read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
+        deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
+        asked, address = rows.ChangesAfter(after, limit, read=read), check_address(how.get("address"))
+        tail = self._open_session().tail
+        return await tail.page(asked, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal)
+
+    async def trial_balance(self, **how: Unpack[How]) -> TrialBalance:
+        """Return the totals over all accounts, a line per currency. Debits and credits must be equal."""
+        return await self._ask(Operations.trial_balance, Question(), **how)

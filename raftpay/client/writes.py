@@ -1,0 +1,132 @@
+"""The methods of AsyncClient that change the ledger."""
+
+from collections.abc import Mapping, Sequence
+from typing import cast
+
+from raftpay import operations as rows
+from raftpay.client.answers import OPERATOR_RESULTS, Outcome, Outcomes
+from raftpay.client.arguments import (
+    invalid,
+)
+from raftpay.client.core import Core
+from raftpay.client.creating import check_known
+from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
+from raftpay.errors import Rejected
+from raftpay.ledger import (
+    Account,
+    CreateAccountResult,
+    CreateTransferResult,
+    OperatorAction,
+    OperatorResult,
+    Transaction,
+    Transfer,
+)
+from raftpay.ledger.results import SettingResult
+from raftpay.operations import (
+    Operations,
+)
+
+
+class Writes(Core):
+    async def create_accounts(
+        self, accounts: Sequence[Account], *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> Outcomes[CreateAccountResult]:
+        """Open accounts. Returns one Outcome for each, in order; sending the same again gives `exists`.
+
+        More than 8,190 are sent in several requests, which keep their order.
+        sent_before: as for create_transfers.
+        """
+        return await self.account_creation.create(accounts, deadline_s, sent_before=sent_before)
+
+    async def create_transfers(
+        self, transfers: Sequence[Transfer], *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> Outcomes[CreateTransferResult]:
+        """Move money. Returns one Outcome for each transfer, in order; sending the same again gives `exists`.
+
+        More than 8,190 are sent in several requests, which keep their order: each transfer can build on those before
+        it. If any are LINKED or IMPORTED, such a list is Rejected, because these flags apply within one request.
+
+        sent_before: pass True if another process or an earlier run may have sent some of these ids, as when a task
+            is retried. The call then raises OutcomeUnknown instead of NotCommitted or Rejected.
+        """
+        return await self.transfer_creation.create(transfers, deadline_s, sent_before=sent_before)
+
+    async def create_account(
+        self, account: Account, *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> Outcome[CreateAccountResult]:
+        """Open one account."""
+        return (await self.create_accounts([account], deadline_s=deadline_s, sent_before=sent_before))[0]
+
+    async def create_transfer(
+        self, transfer: Transfer, *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> Outcome[CreateTransferResult]:
+        """Make one transfer. Concurrent calls from many tasks share requests."""
+        return (await self.create_transfers([transfer], deadline_s=deadline_s, sent_before=sent_before))[0]
+
+    async def create_transactions(
+        self, transactions: Sequence[Transaction], *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> TransactionOutcomes:
+        """Make transactions, in order. Of each, all legs take effect or none; sending it again gives the same answer.
+
+        sent_before: as for create_transfers.
+        """
+        creation = self.transaction_creation
+        return cast(TransactionOutcomes, await creation.create(transactions, deadline_s, sent_before=sent_before))
+
+    async def create_transaction(
+        self, transaction: Transaction, *, deadline_s: float | None = None, sent_before: bool = False
+    ) -> TransactionOutcome:
+        """Make one transaction. Concurrent calls share requests."""
+        return (await self.create_transactions([transaction], deadline_s=deadline_s, sent_before=sent_before))[0]
+
+    async def reverse_transaction(
+        self,
+        transaction_id: str,
+        target_id: str,
+        metadata: dict[str, str] | None = None,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+    ) -> TransactionOutcome:
+        """Undo all legs of the transaction `target_id`, or none, with a new transaction that has the first id."""
+        reversal = Transaction(transaction_id, metadata=metadata, reverses=target_id)
+        return await self.create_transaction(reversal, deadline_s=deadline_s, sent_before=sent_before)
+
+    async def update_account(
+        self, account_id: str, metadata: Mapping[str, str | None], *, deadline_s: float | None = None
+    ) -> Outcome[OperatorResult]:
+        """Set keys of an account's metadata; None removes a key, and other keys stay. Raises like `operate`."""
+        pairs = dict(metadata) if isinstance(metadata, Mapping) else metadata
+        return _acted(
+            await self._ask(Operations.update_account, rows.AccountUpdate(account_id, pairs), deadline_s=deadline_s)
+        )
+
+    async def operate(
+        self,
+        action: OperatorAction,
+        account_id: str,
+        overdraft_limit: int = 0,
+        *,
+        deadline_s: float | None = None,
+    ) -> Outcome[OperatorResult]:
+        """Freeze or unfreeze an account, or change its overdraft limit (minor units).
+
+        An action carries no id. If it may have happened, it is not retried but raises OutcomeUnknown at once: a retry
+        could overtake a later action. Look at the account before sending it again.
+        """
+        request = rows.AccountAct(action, account_id, overdraft_limit)
+        return _acted(await self._ask(Operations.operate, request, deadline_s=deadline_s))
+
+    async def set_unit(self, code: str, decimals: int, *, deadline_s: float | None = None) -> None:
+        """Record the decimals, 0 to 18, of a unit such as USDC. Safe to repeat. Raises Rejected if it has others."""
+        _, refusal = await self._ask(Operations.set_unit, rows.NewUnit(code, decimals), deadline_s=deadline_s)
+        if refusal == SettingResult.CONFLICT:
+            raise invalid("decimals", f"{code} has others, which never change: see `raftpay unit list`")
+        if refusal:
+            raise Rejected("the ledger has 4,096 units, and records no more", code="limit")
+
+
+def _acted(reply: tuple[int, int]) -> Outcome[OperatorResult]:
+    timestamp, number = reply
+    check_known(OPERATOR_RESULTS, bytes([number]))
+    return Outcome(OPERATOR_RESULTS.members[number], timestamp)
