@@ -102,16 +102,7 @@ def begin_with(
             directories[node.name] = _open_empty(node)
             opened.callback(directories[node.name].close)
         books = opened.enter_context(rebuilding)
-        members = {
-            node.name: Member(
-                node.peer,
-                node.client,
-                is_voter=True,
-                incarnation=draw_incarnation(),
-                command_version=COMMAND_VERSION,
-            )
-            for node in config.nodes.values()
-        }
+        members = first_members(config)
         disks = {name: directory.disk for name, directory in directories.items()}
         fill(disks, members, books, is_standby=config.standby is not None and not is_recovered, is_copy=is_copy)
         for name, directory in directories.items():
@@ -125,6 +116,20 @@ def begin_with(
                 )
             directory.assign(config.cluster_id, name)
         return _described(books, now_ns)
+
+
+def first_members(config: ClusterConfig) -> dict[str, Member]:
+    """The nodes of the cluster file, as the members of a new founding."""
+    return {
+        node.name: Member(
+            node.peer,
+            node.client,
+            is_voter=True,
+            incarnation=draw_incarnation(),
+            command_version=COMMAND_VERSION,
+        )
+        for node in config.nodes.values()
+    }
 
 
 def fill(
