@@ -106,9 +106,7 @@ async def _attempt(connections: Connections, effort: Effort, make_params: MakePa
             why = await connections.why_not(connection, any_would_answer=effort.method in _OF_ANY_CLUSTER)
             if why:
                 return effort.pass_over(why)
-        # An older release names no standing, and knows no faster method.
-        method = (connection.epoch.standing and effort.faster_method) or effort.method
-        sent = connection.ask(method, make_params(), effort.wait_s)
+        sent = connection.ask(effort.method_for(connection.epoch), make_params(), effort.wait_s)
     except TokenRefusedError as error:
         return effort.refused(RpcError("forbidden", str(error), reason="token"))
     except OSError as error:

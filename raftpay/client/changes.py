@@ -139,8 +139,8 @@ class Tail:
         except ClientError as error:
             return error
         finally:
-            if effort.address != first and first in self._neighbours.followers:
-                self._neighbours.followers.remove(first)
+            if effort.address != first:
+                self._neighbours.followers.avoid(first)
         self._source = self._source if address else effort.address
         if page.is_end and page.cursor != asked.after:
             self._end = page.cursor, self._loop.time() + (PAUSE_S if page.items else EMPTY_PAUSE_S)
@@ -148,5 +148,5 @@ class Tail:
 
     def _choose(self) -> str:
         self._neighbours.look(for_followers=True)
-        followers = self._neighbours.followers
+        followers = self._neighbours.followers.addresses
         return self._router.dice.choice(followers) if followers and self._source not in followers else self._source

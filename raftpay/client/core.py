@@ -28,6 +28,7 @@ from raftpay.client.attempts import carry
 from raftpay.client.connection import Connections
 from raftpay.client.creating import Creation, add_reasons
 from raftpay.client.doubts import Doubts
+from raftpay.client.followers import DEADLINE_S_MIN
 from raftpay.client.ledgers import KnownLedger
 from raftpay.client.lookups import LOOKUP_LANES_MAX, SHARED_BYTES_MAX, LookupLane
 from raftpay.client.routing import Effort, Router
@@ -43,6 +44,7 @@ from raftpay.operations import (
     Question,
     Read,
     Reply,
+    Scan,
 )
 from raftpay.wire.rpc import decode_value
 from raftpay.wire.tls import call_any_node
@@ -190,13 +192,21 @@ class Core:
             operation.name, operation.kind, self._router, wants_leader=wants_leader, aimed=check_address(address)
         )
         effort.is_local = read == "local"
+        # Whoever gives one address means that node, or a proxy.
+        has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN
+        is_spread = isinstance(operation, Scan) and wants_leader and has_choice
         # Identifies an action, which carries no id: equal actions have equal parameters.
         act = [f"{operation.name} {bytes(params).hex()}"] if operation.kind is Kind.ACT else []
         if self._doubts.has_any(act):
             effort.doubt()
         try:
             async with asyncio.timeout(deadline_s), session.questions:
-                response = await carry(session.connections, effort, lambda: params)
+                response = await session.neighbours.followers.ask(effort, params) if is_spread else None
+                if response is None or response.error is not None:
+                    response = await carry(session.connections, effort, lambda: params, response)
+                if is_spread:
+                    # Only now, so that a program with a single query connects to a single node.
+                    session.neighbours.look(for_followers=True)
             answer = decode_value(operation.reply_decoder, response.result)
         except TimeoutError:
             raise effort.out_of_time(deadline_s) from None

@@ -9,6 +9,7 @@ from typing import Final
 
 from raftpay.client.attempts import carry
 from raftpay.client.connection import Connections
+from raftpay.client.followers import Followers
 from raftpay.client.routing import Effort, Router
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.operations import Kind, Operations, Request
@@ -20,17 +21,19 @@ ANSWER_S_MAX: Final = 5.0
 
 
 class Neighbours:
-    """zone: the client's; "" if it has none. followers: the addresses of those that are as near as the leader."""
+    """zone: the client's; "" if it has none. followers: those that are well, and as near as the leader."""
 
     def __init__(self, zone: str, connections: Connections, router: Router) -> None:
         self._zone, self._connections, self._router = zone, connections, router
         self._loop = asyncio.get_running_loop()
         self._next_s = float("-inf")
         self._asking: asyncio.Task[None] | None = None
-        self.followers: list[str] = []
+        self.followers: Final = Followers(connections, router.dice)
+        self._wants_followers = False
 
     def look(self, *, for_followers: bool = False) -> None:
         """Ask which nodes are near, unless that was done a moment ago. Does not wait for the answer."""
+        self._wants_followers |= for_followers
         if (self._zone or for_followers) and self._loop.time() >= self._next_s:
             self._next_s = self._loop.time() + LOOK_EVERY_S
             self._asking = self._loop.create_task(self._ask())
@@ -46,10 +49,12 @@ class Neighbours:
             members = [member for member in listed.members if member.connected]
             near = [member for member in members if self._zone and member.zone == self._zone]
             self._router.prefer([member.client for member in near])
-            followers = {member.client for member in near or members if member.name != listed.leader}
-            self.followers = [address for address in self._router.others("") if address in followers]
+            if self._wants_followers:
+                well = {one.client for one in near or members if one.name != listed.leader and not one.sickness}
+                await self.followers.renew([address for address in self._router.others("") if address in well])
 
     async def close(self) -> None:
         if self._asking is not None:
             self._asking.cancel()
             await asyncio.gather(self._asking, return_exceptions=True)
+        await self.followers.close()

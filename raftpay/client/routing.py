@@ -22,7 +22,7 @@ from msgspec import Struct
 from raftpay.client.arguments import parse_address
 from raftpay.client.live import Clusters
 from raftpay.errors import BooksRestored, ClientError, CursorLost, NotCommitted, OutcomeUnknown, Rejected
-from raftpay.operations import OPERATIONS, Kind
+from raftpay.operations import OPERATIONS, Kind, Welcome
 from raftpay.wire.rpc import RpcError, explained
 
 # Addresses that one client remembers: those it was given, and those that nodes have named.
@@ -241,6 +241,10 @@ class Effort:
         """Whether any attempt has taken effect, or may have, or still may."""
         return self._kind is not Kind.QUESTION and (self._is_open or self._is_uncertain)
 
+    def method_for(self, node: Welcome) -> str:
+        """An older release names no standing, and knows no faster method."""
+        return (node.standing and self.faster_method) or self.method
+
     def doubt(self) -> None:
         """An earlier effort for the same action may have happened."""
         self._is_uncertain = True
@@ -407,6 +411,11 @@ class Effort:
         address = self.router.choose(set(), wants_leader=self._wants_leader)
         assert address is not None, "a router knows at least one address"
         return address
+
+
+def is_final(error: RpcError) -> bool:
+    """Whether another node would refuse the request too."""
+    return _MEANINGS.get(error.code, _UNHEARD_OF)[1] is _Then.NEVER and not _is_too_new(error)
 
 
 def _is_too_new(error: RpcError) -> bool:

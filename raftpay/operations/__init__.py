@@ -278,6 +278,7 @@ class MemberInfo(Struct, frozen=True):
     """A member of the cluster. peer, client: its addresses. connected, match_index: as seen by the node that was asked.
 
     is_voter: whether it counts for majorities; if not, it is a learner. zone: from that node's cluster file, or "".
+    sickness: in what it did clearly worse than the others in the last second, or "".
     """
 
     name: str
@@ -287,6 +288,7 @@ class MemberInfo(Struct, frozen=True):
     connected: bool
     match_index: int | None
     zone: str = ""
+    sickness: str = ""
 
 
 class MemberList(Struct, frozen=True):
@@ -360,6 +362,10 @@ class Query(Operation[Asked, Reply]):
     kind = Kind.QUESTION
 
 
+class Scan(Query[Asked, Reply]):
+    """A query that goes through history or many accounts. Clients send it to followers."""
+
+
 class Write(Operation[Asked, Reply]):
     """look_at: None if it is safe to send again. Otherwise, where a caller in doubt sees whether it happened."""
 
@@ -400,17 +406,17 @@ class Operations:
     lookup_refusals = Query(
         Lookup, list[ResultNumber], Role.READER, "The result that spent each id (`id_already_failed`); 0 if unknown."
     )
-    account_transfers = Query(OfAccount, Page[TransferRecord], Role.READER, "A page of the transfers of one account.")
-    account_balances = Query(
+    account_transfers = Scan(OfAccount, Page[TransferRecord], Role.READER, "A page of the transfers of one account.")
+    account_balances = Scan(
         OfAccount, Page[BalanceRecord], Role.READER, "A page of the balances of an account after each of its transfers."
     )
-    balance_at: Operation[BalanceAt, BalanceRecord | None] = Query(
+    balance_at: Operation[BalanceAt, BalanceRecord | None] = Scan(
         BalanceAt, BalanceRecord | None, Role.READER, "The balances of an account at a time, or null."
     )
-    query_transfers = Query(
+    query_transfers = Scan(
         OfTransfers, Page[TransferRecord], Role.READER, "A page of the transfers that match the query."
     )
-    list_accounts = Query(OfAccounts, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation.")
+    list_accounts = Scan(OfAccounts, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation.")
     changes = Query(
         ChangesAfter,
         ChangePage,
@@ -418,7 +424,7 @@ class Operations:
         "The events after a cursor, `start`, `end` or `@NANOSECONDS`. Waits up to 10 s.",
     )
     packed_changes = Query(PackedAfter, PackedPage, Role.READER, "The same with transfers as columns, which is faster.")
-    trial_balance = Query(
+    trial_balance = Scan(
         Question, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."
     )
     state_digest = Query(

@@ -20,6 +20,8 @@ from raftpay.operations import (
     UsageInfo,
     Welcome,
 )
+from raftpay.raft.fitness import Survey
+from raftpay.raft.members import voters
 from raftpay.replica.replica import Replica
 from raftpay.service.after_loss import is_admitted
 from raftpay.service.authority import Authority
@@ -75,6 +77,7 @@ class Overview:
     def members(self) -> MemberList:
         """The configuration that this node uses, with what the leader knows of each member."""
         peers = {peer.name: peer for peer in self._raft.peers()}
+        survey = Survey(self._raft.vitals.peers | {self._name: self._raft.vitals.own}, voters(self._raft.members))
         found = []
         for name, member in sorted(self._raft.members.items()):
             peer = peers.get(name)
@@ -87,6 +90,7 @@ class Overview:
                     connected=peer is None or peer.is_connected,
                     match_index=self._raft.last_index if peer is None else peer.match_index,
                     zone=self._config.nodes[name].zone if name in self._config.nodes else "",
+                    sickness=survey.sickness(name) if member.is_voter else "",
                 )
             )
         return MemberList(self._raft.members_index, self._raft.leader, found)

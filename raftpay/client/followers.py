@@ -1,0 +1,113 @@
+"""Spreads the queries that go through history over the followers, which leaves the leader's time to payments.
+
+A follower answers only once it has all that the leader had committed, so such a query stays linearizable. It gets one
+attempt: if that fails, or the follower falls behind meanwhile, the query goes to the leader like any other.
+"""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Sequence
+from typing import Final
+
+from raftpay.client.connection import Connection, Connections, Ending
+from raftpay.client.routing import Effort, is_final
+from raftpay.operations import Lookup, Operations
+from raftpay.wire.rpc import Params, RpcResponse
+
+# A follower that has answered no query for so long is probed. Sooner than inquiry.py takes a long query for silence.
+QUIET_S: Final = 0.15
+# One that needs longer than this to catch up with the leader lags.
+LAG_S_MAX: Final = 0.5
+# A shorter deadline would leave no time to ask the leader afterwards.
+DEADLINE_S_MIN: Final = 2.0
+
+
+class Followers:
+    """addresses: of those that are in use. One that fails stays out until the next `renew`."""
+
+    def __init__(self, connections: Connections, dice: random.Random) -> None:
+        self._connections, self._dice = connections, dice
+        self._loop = asyncio.get_running_loop()
+        self.addresses: list[str] = []
+        # By address: the queries under way, and the task that watches over them.
+        self._waiting: dict[str, dict[asyncio.Future[Ending | None], None]] = {}
+        self._watches: dict[str, asyncio.Task[None]] = {}
+        self._have_answered: set[str] = set()
+
+    async def renew(self, addresses: Sequence[str]) -> None:
+        """Use those of them that keep up."""
+        are_current = await asyncio.gather(*map(self._is_current, addresses))
+        self.addresses = [address for address, is_current in zip(addresses, are_current, strict=True) if is_current]
+        # So that clients with one query at a time do not all prefer the same.
+        self._dice.shuffle(self.addresses)
+
+    def avoid(self, address: str) -> None:
+        with contextlib.suppress(ValueError):
+            self.addresses.remove(address)
+
+    async def ask(self, effort: Effort, params: Params) -> RpcResponse | None:
+        """The answer of the least busy follower, or a rejection that any node would give; otherwise None."""
+        connection = self._choose()
+        if connection is None:
+            return None
+        address = connection.address
+        answer: asyncio.Future[Ending | None] = self._loop.create_future()
+        waiting = self._waiting.setdefault(address, {})
+        waiting[answer] = None
+        if address not in self._watches:
+            self._watches[address] = self._loop.create_task(self._watch(address))
+        try:
+            connection.request(effort.method_for(connection.epoch), params, lambda ending: _settle(answer, ending))
+            effort.sent()
+            ending = await answer
+        except ConnectionError:
+            ending = None
+        finally:
+            del waiting[answer]
+        if isinstance(ending, RpcResponse) and (ending.error is None or is_final(ending.error)):
+            self._have_answered.add(address)
+            return ending
+        self.avoid(address)
+        return None
+
+    async def close(self) -> None:
+        watches = list(self._watches.values())
+        for watch in watches:
+            watch.cancel()
+        await asyncio.gather(*watches, return_exceptions=True)
+
+    def _choose(self) -> Connection | None:
+        while self.addresses:
+            address = min(self.addresses, key=lambda one: len(self._waiting.get(one, ())))
+            self.addresses.remove(address)
+            if (connection := self._connections.ready(address)) is not None:
+                self.addresses.append(address)
+                return connection
+        return None
+
+    async def _watch(self, address: str) -> None:
+        """A query may take long, as long as its follower shows that it keeps up."""
+        waiting = self._waiting[address]
+        while waiting:
+            self._have_answered.discard(address)
+            await asyncio.sleep(QUIET_S)
+            if waiting and address not in self._have_answered and not await self._is_current(address):
+                for answer in waiting:
+                    _settle(answer, None)
+        del self._watches[address]
+
+    async def _is_current(self, address: str) -> bool:
+        """Whether it soon answers a linearizable lookup of nothing."""
+        try:
+            connection = await self._connections.connect(address)
+            async with asyncio.timeout(LAG_S_MAX):
+                ending = await connection.ask(Operations.lookup_accounts.name, Lookup([]))
+        except OSError:
+            return False
+        return isinstance(ending, RpcResponse) and ending.error is None
+
+
+def _settle(answer: asyncio.Future[Ending | None], ending: Ending | None) -> None:
+    if not answer.done():
+        answer.set_result(ending)

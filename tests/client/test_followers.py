@@ -1,0 +1,96 @@
+"""History goes to the followers that are well and keep up, and to the leader if there is none."""
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftpay import AsyncClient, Rejected
+from raftpay.client import MemberInfo, MemberList
+from tests.client.peer import hang_up_before, peers, refuse, stay_silent
+
+
+@asynccontextmanager
+async def cluster(*, sick=-1, lagging=-1):
+    """The first of three nodes leads, and the client has looked for the others."""
+    async with peers(3) as nodes, AsyncClient([node.address for node in nodes]) as client:
+        members = [
+            MemberInfo(f"n{n}", "peer:1", node.address, True, True, 1, sickness="its disk is slow" * (n == sick))
+            for n, node in enumerate(nodes)
+        ]
+
+        def usual(arrival):
+            if arrival.method == "members":
+                arrival.answer_with(MemberList(1, "n0", members))
+            elif nodes.index(arrival.peer) != lagging:
+                arrival.answer_with([] if arrival.method == "lookup_accounts" else None)
+
+        for node in nodes:
+            node.usual = usual
+        client._router.leader = nodes[0].address
+        await client.balance_at("a", 1)
+        await client._session.neighbours._asking
+        for node in nodes:
+            node.arrivals.clear()
+        yield nodes, client
+
+
+async def shares(nodes, client, times=6, **how):
+    for _ in range(times):
+        await client.balance_at("a", 1, **how)
+    return [sum(one.method == "balance_at" and one.params[-1] == "linearizable" for one in n.arrivals) for n in nodes]
+
+
+@pytest.mark.parametrize(
+    ("trouble", "how", "expected"),
+    [
+        ({}, {}, [0, 3, 3]),
+        ({"sick": 1}, {}, [0, 0, 6]),
+        ({"sick": 1, "lagging": 2}, {}, [6, 0, 0]),
+        ({}, {"deadline_s": 1.9}, [6, 0, 0]),
+    ],
+)
+def test_history_goes_to_the_followers_that_are_well(trouble, how, expected):
+    async def test():
+        async with cluster(**trouble) as (nodes, client):
+            assert await shares(nodes, client, **how) == expected
+            assert client._router.leader == nodes[0].address
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("fault", [hang_up_before, stay_silent, refuse("overloaded"), refuse("method_not_found")])
+def test_a_follower_that_fails_is_asked_once_and_the_leader_answers_for_it(fault):
+    async def test():
+        async with cluster() as (nodes, client):
+            nodes[1].usual = fault
+            assert await shares(nodes, client) == [1, 1, 5]
+
+    asyncio.run(test())
+
+
+def test_a_long_query_stays_with_its_follower_and_others_go_around_it():
+    async def test():
+        async with cluster() as (nodes, client):
+            busy = next(node for node in nodes if node.address == client._session.neighbours.followers.addresses[0])
+            busy.script.append(stay_silent)
+            long = asyncio.ensure_future(client.balance_at("a", 1))
+            await busy.wait_for_requests(4)
+
+            assert sorted(await shares(nodes, client)) == [0, 1, 6]
+            assert not long.done()
+            busy.arrivals[0].answer_with(None)
+            await long
+
+    asyncio.run(test())
+
+
+def test_a_rejection_is_not_carried_to_the_leader():
+    async def test():
+        async with cluster(sick=2) as (nodes, client):
+            nodes[1].script.append(refuse("too_large"))
+            with pytest.raises(Rejected):
+                await client.balance_at("a", 1)
+            assert await shares(nodes, client, 1) == [0, 2, 0]
+
+    asyncio.run(test())

@@ -1,0 +1,45 @@
+"""Real followers answer history, and know each other's health."""
+
+from msgspec.structs import replace
+
+from raftpay import Account, AccountQuery, AsyncClient, Transfer
+from raftpay.raft.fitness import STARVED
+from raftpay.raft.vitals import Monitor
+from tests.node.cluster import run_scenario
+
+
+def test_history_from_followers_has_the_payment_just_made(run_cluster, monkeypatch):
+    monkeypatch.setattr("raftpay.raft.fitness.Survey.sickness", lambda *_: "")
+    monkeypatch.setattr("raftpay.client.followers.LAG_S_MAX", 10.0)
+
+    async def scenario():
+        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+            nodes = [await cluster.leader(), *await cluster.followers()]
+            newest = AccountQuery("a", limit=1, newest_first=True)
+            await client.account_transfers(newest)
+            await client._session.neighbours._asking
+            before = [node.service.reads.round_count for node in nodes]
+
+            for number in range(20):
+                await client.create_transfer(Transfer(f"t{number}", "a", "b", 1))
+                assert (await client.account_transfers(newest)).items[0].id == f"t{number}"
+
+            leader, *followers = (n.service.reads.round_count - then for n, then in zip(nodes, before, strict=True))
+            assert leader < sum(followers)
+
+    run_scenario(scenario)
+
+
+def test_the_list_of_members_names_a_sick_one(run_cluster, monkeypatch):
+    async def scenario():
+        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            await cluster.followers()
+            well = replace(cluster.nodes["n1"].raft.vitals.own, stalled=0.0, busy=0.0)
+            monkeypatch.setattr(Monitor, "peers", {"n2": well, "n3": replace(well, stalled=0.9)})
+
+            listed = await client.members(address=cluster.nodes["n1"].node_config.client)
+
+            assert [member.sickness == STARVED for member in listed.members[1:]] == [False, True]
+
+    run_scenario(scenario)
