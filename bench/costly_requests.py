@@ -112,6 +112,8 @@ CASES: Final = [
     Case("steer_relay", "", lambda: ["resume", "first"]),
     # To succeed, these would change the members or the leader, or need a loss. They go as far as their refusal.
     Case("add_member", "", lambda: ["n1", "127.0.0.1:1", "127.0.0.1:2"], "invalid"),
+    Case("arm_standby", "", lambda: [60.0], "invalid"),
+    Case("rejoin", "", lambda: ["prepare", bytes(4096), 1, 1, bytes(16_384)], "invalid"),
     Case("remove_member", "", lambda: ["n9"], "invalid"),
     Case("hand_over", "", lambda: ["n9"], "invalid"),
     Case(

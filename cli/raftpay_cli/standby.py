@@ -9,11 +9,13 @@ import msgspec
 
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.operations import EpochInfo, FollowingInfo, NodeStatus
+from raftpay.operations.recovery import SILENCE_S_DEFAULT, SILENCE_S_MAX, SILENCE_S_MIN
 from raftpay.ops.check import ANSWER_TIMEOUT_S
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import duration, emit, facts, is_wanted, moment, say
+from raftpay_cli.rejoin import rejoin
 from raftpay_cli.settings import Settings
 
 # A lease has to run out, and there may be a last few seconds of log to apply.
@@ -23,6 +25,9 @@ DEADLINE_S_MIN: Final = 60.0
 @click.group(cls=Group)
 def standby() -> None:
     """A second cluster that follows the first one by its backup, and can replace it."""
+
+
+standby.add_command(rejoin)
 
 
 @standby.command("status")
@@ -62,6 +67,51 @@ def promote(settings: Settings, accept_loss: bool) -> int:
             "If the other cluster runs, use `raftpay standby switch`"
         )
     return _take_over(settings, accepts_loss=True, is_decided=True)
+
+
+@standby.command()
+@click.option(
+    "--silence",
+    "silence_s",
+    type=click.FloatRange(SILENCE_S_MIN, SILENCE_S_MAX),
+    default=SILENCE_S_DEFAULT,
+    show_default=True,
+    metavar="SECONDS",
+    help="How long the first cluster must back up nothing. Two leases at least.",
+)
+@click.option(
+    "--admit",
+    "admits",
+    is_flag=True,
+    help="Let gateways write at once, before anybody has reconciled. Money of lost payments can then be spent again.",
+)
+@pass_settings
+def arm(settings: Settings, silence_s: float, admits: bool) -> int:
+    """Let the standby promote itself, once, when the first cluster has gone silent.
+
+    That closes the first cluster for good, and may lose the payments of its last lease. It needs `lease_s` there. Run
+    `raftpay maintenance` before you stop the first cluster. Arming again replaces the options.
+    """
+    return _set_arming(settings, silence_s, admits=admits)
+
+
+@standby.command()
+@pass_settings
+def disarm(settings: Settings) -> int:
+    """Keep the standby from promoting itself, until it is armed again."""
+    return _set_arming(settings, None, admits=False)
+
+
+def _set_arming(settings: Settings, silence_s: float | None, *, admits: bool) -> int:
+    _following(_leader(settings))
+    with open_client(settings) as client:
+        client.arm_standby(silence_s, admits=admits)
+    settings.settle(f"This standby is {'armed' if silence_s else 'disarmed'}.")
+    found = _following(_leader(settings))
+    emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
+    if silence_s:
+        say("Before you stop the first cluster or its backup, run `raftpay maintenance`: or this standby takes over.")
+    return ExitCode.OK
 
 
 def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> int:
@@ -149,5 +199,13 @@ def _facts(found: FollowingInfo) -> Iterator[tuple[str, str]]:
     if found.time:
         yield "backed up at", f"{moment(found.time)}, {duration(time.time() - found.time / 1e9)} ago"
     yield "problem", found.problem or "none"
+    if (arming := found.arming) is None:
+        yield "self-promotion", "not armed"
+    else:
+        yield "self-promotion", "under way" if arming.state == "promoting" else f"armed by {arming.by}"
+        if arming.state != "promoting":
+            yield "silence", f"{arming.silent_s:.0f} s of {arming.silence_s:g} s"
+        yield "gateways write", "at once, before reconciliation" if arming.admits else "after `raftpay admit`"
+        yield "held back by", arming.held_back or "nothing"
     if found.has_other_cas:
         yield "warning", "it trusts other CAs than the first cluster: see `raftpay doctor`"

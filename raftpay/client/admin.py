@@ -89,6 +89,15 @@ class Admin(Core):
         """
         await self._ask(Operations.take_over, rows.TakeOver(accepts_loss), deadline_s=deadline_s)
 
+    async def arm_standby(
+        self, silence_s: float | None, *, admits: bool = False, deadline_s: float | None = None
+    ) -> None:
+        """Let a standby promote itself after so long a silence of the cluster that it follows; None disarms it.
+
+        admits: gateways then write before anybody has reconciled. Give this client only the standby's addresses.
+        """
+        await self._ask(Operations.arm_standby, rows.ArmStandby(silence_s, admits), deadline_s=deadline_s)
+
     async def replay(self, steps: Sequence[Step], *, planned_at: int) -> tuple[int, bytes]:
         """Bring back lost events, for `raftpay reconcile --apply`. Returns the time, and a number for each event."""
         return await self._ask(Operations.replay, LostEvents([*steps], planned_at))

@@ -225,6 +225,7 @@ class Client:
     open_books = _blocking(AsyncClient.open_books)
     take_over = _blocking(AsyncClient.take_over)
     replay = _blocking(AsyncClient.replay)
+    arm_standby = _blocking(AsyncClient.arm_standby)
     admit_writes = _blocking(AsyncClient.admit_writes)
     list_access = _blocking(AsyncClient.list_access)
     add_access = _blocking(AsyncClient.add_access)

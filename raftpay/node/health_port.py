@@ -56,10 +56,11 @@ class HealthPort:
         self._due_index: int | None = None
         self._look()
         self._is_closed = False
-        threading.Thread(target=self._serve, args=(address,), name="raftpay metrics", daemon=True).start()
+        self.thread = threading.Thread(target=self._serve, args=(address,), name="raftpay metrics", daemon=True)
+        self.thread.start()
 
     def close(self) -> None:
-        """The port closes a moment later."""
+        """The port closes a moment later, when `thread` ends."""
         self._timer.cancel()
         self._is_closed = True
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftpay import native
-from raftpay.config import KIB, MIB, ClusterConfig
+from raftpay.config import KIB, MIB, ClusterConfig, StandbyConfig
 from raftpay.errors import ConfigError
 from raftpay.fronts.rpc import ClientFront
 from raftpay.fronts.rpc_calls import Begin
@@ -30,6 +30,7 @@ from raftpay.service.service import Service
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
 from raftpay.storage.restore_point import may_follow
+from raftpay.storage.standby_note import follows, noted_key
 from raftpay.wire.tls import NodeTls
 
 # Imported only where they are configured: their libraries take time and memory.
@@ -109,6 +110,8 @@ class Node:
             opened.callback(directory.close)
             if not may_follow(directory.disk):
                 config = replace(config, standby=None)
+            elif config.standby is None and config.backup and follows(directory.disk, config.backup.target):
+                config = replace(config, standby=StandbyConfig(config.backup.target, noted_key(directory.disk)))
             replica = Replica.open(directory.disk, _replica_options(config, sizes))
             opened.callback(replica.close)
             replica.join(options, RaftParts(clock_ns=clock_ns))

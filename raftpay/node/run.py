@@ -24,6 +24,7 @@ from raftpay.node.machine import memory_free_bytes
 from raftpay.node.node import Node
 from raftpay.node.systemd import tell_started
 from raftpay.node.watch import DataWatch
+from raftpay.storage.swap import Swap
 from raftpay.storage.watch import check_files_are_back
 from raftpay.wire.file_limit import allow_files, clients_max
 
@@ -127,7 +128,27 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     gc.set_threshold(50_000, 50, 1_000)
     keep_memory()
     config = _within_file_limit(config)
+    while not stop.done():
+        await _run_once(config, name, on_start, hung_up, stop=stop, broken=broken)
+        if not stop.done():
+            gc.collect()  # Cycles hold the old ledger.
+
+
+async def _run_once(
+    config: ClusterConfig,
+    name: str,
+    on_start: OnStart,
+    hung_up: asyncio.Event,
+    *,
+    stop: "asyncio.Future[None]",
+    broken: "asyncio.Future[Exception]",
+) -> None:
+    """Returns after a graceful stop: for good, or to go on with the data that `raftpay standby rejoin` has made."""
+    loop = asyncio.get_running_loop()
+    Swap(config.node(name).data).finish()
     check_files_are_back(config.node(name).data)
+    if may_rejoin := config.backup is not None or config.standby is not None:
+        from raftpay.recovery.live.rejoining import Rejoining  # noqa: PLC0415 - slow to load
     if metrics := config.node(name).metrics:
         # Only where it is configured, and before the node takes part: the import would hold up its loop.
         from raftpay.node.health_port import HealthPort  # noqa: PLC0415
@@ -137,9 +158,19 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     loop.add_signal_handler(signal.SIGHUP, _reload, node)
     if hung_up.is_set():
         _reload(node)
-    with contextlib.closing(HealthPort(node, metrics)) if metrics else contextlib.nullcontext():
-        error = await _serve(node, stop, broken)
+    stops = [stop]
+    async with contextlib.AsyncExitStack() as opened:
+        if metrics:
+            port = opened.enter_context(contextlib.closing(HealthPort(node, metrics)))
+        if may_rejoin:
+            node.service.openings.rejoining = rejoining = Rejoining(node.replica, config, name)
+            opened.push_async_callback(rejoining.stop)
+            stops.append(rejoining.restart)
+        error = await _serve(node, stops, broken)
+    loop.add_signal_handler(signal.SIGHUP, hung_up.set)
     if error is None:
+        if metrics and not stop.done():
+            await asyncio.to_thread(port.thread.join)
         return
     log_line(logger, logging.CRITICAL, "the node stops after a fatal error", node=name, error=str(error))
     # Cleaning up fails where files are gone, and must not hide the reason.
@@ -150,7 +181,9 @@ async def _run(config: ClusterConfig, name: str, log: BackgroundHandler, on_star
     raise EngineStoppedError(f"node {name} stopped itself: {type(error).__name__}: {error}") from error
 
 
-async def _serve(node: Node, stop: "asyncio.Future[None]", broken: "asyncio.Future[Exception]") -> Exception | None:
+async def _serve(
+    node: Node, stops: "list[asyncio.Future[None]]", broken: "asyncio.Future[Exception]"
+) -> Exception | None:
     """Returns None after a graceful stop; or a fatal error, with the node still to be closed."""
     try:
         watch = DataWatch(node.replica)
@@ -161,7 +194,7 @@ async def _serve(node: Node, stop: "asyncio.Future[None]", broken: "asyncio.Futu
         node.service.group_commit.pacing.memory_free_bytes = memory_free_bytes
         tell_started(asyncio.get_running_loop())
         failure, failed = node.raft.failure, asyncio.create_task(node.wait_failed(), name="wait for a failure")
-        ends: list[asyncio.Future[Any]] = [stop, broken, failed]  # Any: their results differ in type
+        ends: list[asyncio.Future[Any]] = [*stops, broken, failed]  # Any: their results differ in type
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
         failed.cancel()
         # Lost files may have shown as another error first; the watch knows the cause, and guards the next start.

@@ -34,6 +34,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.packed import PackedPage
 from raftpay.ledger.types import Right, Step, Unsigned
+from raftpay.operations.recovery import SILENCE_S_MAX, SILENCE_S_MIN, RejoinState
 from raftpay.operations.recovery import EpochInfo as EpochInfo
 from raftpay.operations.recovery import FollowingInfo as FollowingInfo
 from raftpay.operations.recovery import Opening as Opening
@@ -222,6 +223,24 @@ class TakeOver(Request, frozen=True):
     """accepts_loss: go on without what the other cluster has not backed up."""
 
     accepts_loss: bool = False
+
+
+class ArmStandby(Request, frozen=True):
+    """silence_s: None disarms. admits: gateways write at once, before anybody has reconciled."""
+
+    silence_s: Annotated[float, Meta(ge=SILENCE_S_MIN, le=SILENCE_S_MAX)] | None
+    admits: bool = False
+
+
+class Rejoin(Request, frozen=True):
+    """identity: the backup's key file. live, index: what to restore. members, founding_id: of the new cluster."""
+
+    step: Literal["look", "prepare", "commit"]
+    identity: Annotated[bytes, Meta(max_length=4096)] = b""
+    live: Unsigned = 0
+    index: Unsigned = 0
+    members: Annotated[bytes, Meta(max_length=16_384)] = b""
+    founding_id: Unsigned = 0
 
 
 class NewAccess(Request, frozen=True):
@@ -451,6 +470,10 @@ class Operations:
         "Lets a standby replace the cluster that it follows, whose ledger becomes read-only for good. `unknown` "
         "while that is under way: send it again. Replies with the time and 0.",
         look_at=None,
+    )
+    arm_standby = Write(ArmStandby, bool, Role.ADMIN, "Lets a standby promote itself, or ends that.", look_at=None)
+    rejoin: Write[Rejoin, RejoinState | None] = Write(
+        Rejoin, RejoinState | None, Role.ADMIN, "This node's step of `standby rejoin`. Nil: ask again.", look_at=None
     )
     replay = Write(
         LostEvents, tuple[int, bytes], Role.ADMIN, "Brings back lost events. Needs all other roles too.", look_at=None

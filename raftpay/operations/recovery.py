@@ -1,11 +1,15 @@
 """The replies about backups, restores and standbys."""
 
-from typing import Literal
+from typing import Final, Literal
 
 from msgspec import Struct
 
 # How far a node speaks for the live ledger, the best first. Replies have it as a string: later releases may add some.
 Standing = Literal["live", "unconfirmed", "unopened", "fenced", "leaderless", "standby", "closed"]
+# Before a standby promotes itself. An idle cluster logs every ten seconds, and may change its leader meanwhile.
+SILENCE_S_MIN: Final = 20.0
+SILENCE_S_DEFAULT: Final = 60.0
+SILENCE_S_MAX: Final = 86_400.0
 
 
 class ShippingInfo(Struct, frozen=True):
@@ -86,11 +90,27 @@ class Opening(Struct, frozen=True):
     predecessor: Predecessor | None = None
 
 
+class ArmingInfo(Struct, frozen=True, kw_only=True):
+    """A standby that may promote itself. state: `armed`, `paused` or `promoting`. by: who armed it.
+
+    admits: whether it then admits writes. silence_s: how long the first cluster must be silent. silent_s: so far.
+    held_back: what else keeps it from taking over, or "".
+    """
+
+    state: str
+    by: str
+    admits: bool
+    silence_s: float
+    silent_s: float
+    held_back: str
+
+
 class FollowingInfo(Struct, frozen=True):
     """A standby. source: the backup that it follows. index: the last entry of that log in its books.
 
     time: when that was backed up, 0 if unknown: only the leader knows. problem: why it stands still, or "".
     is_orphaned: another cluster has replaced the one that it follows. has_other_cas: than that cluster trusts.
+    arming: None if it is not armed; only the leader knows.
     """
 
     source: str
@@ -99,3 +119,21 @@ class FollowingInfo(Struct, frozen=True):
     problem: str
     is_orphaned: bool = False
     has_other_cas: bool = False
+    arming: ArmingInfo | None = None
+
+
+class RejoinState(Struct, frozen=True, kw_only=True):
+    """A node in `raftpay standby rejoin`. founding_id, ready: the bootstrap ids of its data and of new data beside it.
+
+    live, index: the bootstrap id of the live ledger, and its last entry in the backup at `source`.
+    is_standby: its data was restored from that ledger. follows: it also knows the source. aside: its old data, or "".
+    """
+
+    founding_id: int
+    ready: int
+    source: str
+    live: int
+    index: int
+    is_standby: bool
+    follows: bool
+    aside: str

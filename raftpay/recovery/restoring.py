@@ -110,10 +110,7 @@ def begin_with(
                 save_restore_point(directory.disk, point)
             if is_recovered:
                 save_recovered(directory.disk)
-            if books.members:
-                save_origin_nodes(
-                    directory.disk, {name: old.peer for name, old in decode_members(books.members).items()}
-                )
+            note_origin(directory.disk, books)
             directory.assign(config.cluster_id, name)
         return _described(books, now_ns)
 
@@ -157,6 +154,12 @@ def fill(
     snapshot = _write_snapshot(books, members)
     for name, disk in disks.items():
         _fill(disk, members[name], founding, books, snapshot)
+
+
+def note_origin(disk: Disk, books: Rebuilt) -> None:
+    """Where `raftpay open` looks for the nodes that had these books."""
+    if books.members:
+        save_origin_nodes(disk, {name: old.peer for name, old in decode_members(books.members).items()})
 
 
 def _open_empty(node: NodeConfig) -> DataDirectory:

@@ -9,13 +9,13 @@ from msgspec.structs import replace
 from raftpay.config import ClusterConfig
 from raftpay.errors import ClockError, NotCommitted, NotLeaderError, OutcomeUnknown, ProtocolError, Rejected
 from raftpay.ledger import Act
-from raftpay.operations import EpochInfo, OpenBooks, Opening, Request, TakeOver
+from raftpay.operations import ArmStandby, EpochInfo, OpenBooks, Opening, Rejoin, Request, TakeOver
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.after_loss import is_admitted
 from raftpay.service.calls import INVALID, UNAVAILABLE, UNKNOWN, Call, Refusals
 from raftpay.service.group_commit import GroupCommit
-from raftpay.service.protection import Inherits, Protection
+from raftpay.service.protection import Inherits, Protection, Rejoins
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.requests import check_act
 
@@ -55,6 +55,9 @@ class Openings:
         self._machine = replica.machine
         self._group_commit, self._reads, self._refusals = group_commit, reads, refusals
         self._inheriting, self._following = protection.inheriting, protection.following
+        self._promoting = protection.promoting
+        # Set by the process of a node, which must start it again.
+        self.rejoining: Rejoins | None = None
         # A task without a reference may be garbage collected.
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -136,6 +139,18 @@ class Openings:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
         else:
             self._begin(call, self._following.take_over(accepts_loss=asked.accepts_loss), lambda _: self._open(call))
+
+    def arm_standby(self, call: Call, asked: ArmStandby) -> None:
+        if not self._raft.is_ready:
+            raise NotLeaderError(self._raft.leader)
+        if self._promoting is None or self._following is None or self._following.info is None:
+            raise ProtocolError("this cluster is no standby, or has taken over already")
+        self._begin(call, self._promoting.arm(asked, call.caller.name), lambda _: call.answer(bool(asked.silence_s)))
+
+    def rejoin(self, call: Call, asked: Rejoin) -> None:
+        if self.rejoining is None:
+            raise ProtocolError("its cluster file has neither [backup] nor [standby], so there is nothing to follow")
+        self._begin(call, self.rejoining.rejoin(asked), call.answer)
 
     def _begin(self, call: Call, work: Awaitable[T], then: Callable[[T], None]) -> None:
         """work: waits for the backup target."""

@@ -3,7 +3,8 @@
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftpay.operations import FollowingInfo, Predecessor, ShippingInfo
+from raftpay.operations import ArmStandby, FollowingInfo, Predecessor, Rejoin, ShippingInfo
+from raftpay.operations.recovery import ArmingInfo, RejoinState
 
 
 class Ships(Protocol):
@@ -47,11 +48,25 @@ class Follows(Protocol):
         """Make this standby the successor of the cluster that it follows. Raises like `Inherits.inherit`."""
 
 
+class Promotes(Protocol):
+    @property
+    def info(self) -> ArmingInfo | None: ...
+
+    async def arm(self, asked: ArmStandby, by: str) -> None:
+        """Raises like `Inherits.inherit`."""
+
+
+class Rejoins(Protocol):
+    async def rejoin(self, asked: Rejoin) -> RejoinState | None:
+        """None while it is under way. Raises Rejected, NotCommitted."""
+
+
 @dataclass(frozen=True, slots=True)
 class Protection:
-    """shipping, fence, inheriting: None without [backup]. following: None without [standby]."""
+    """shipping, fence, inheriting: None without [backup]. following, promoting: None without [standby]."""
 
     shipping: Ships | None
     fence: Fences | None
     inheriting: Inherits | None
     following: Follows | None
+    promoting: Promotes | None = None

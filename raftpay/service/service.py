@@ -349,6 +349,8 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.opening: Entry(lambda s, *a: s.openings.opening(*a), _ALL),
     Operations.open_books: Entry(lambda s, *a: s.openings.open_books(*a), _ALL, is_guarded=False),
     Operations.take_over: Entry(lambda s, *a: s.openings.take_over(*a), _ALL, is_guarded=False),
+    Operations.arm_standby: Entry(lambda s, *a: s.openings.arm_standby(*a), _ALL, is_guarded=False),
+    Operations.rejoin: Entry(lambda s, *a: s.openings.rejoin(*a), _ALL, is_guarded=False),
     Operations.replay: Entry(lambda s, *a: s.after_loss.replay(*a), _ALL, is_long=True),
     Operations.admit_writes: Entry(lambda s, *a: s.after_loss.admit_writes(*a), _ALL),
     Operations.add_member: Entry(lambda s, *a: s.acts.add_member(*a), _ALL, is_guarded=False),

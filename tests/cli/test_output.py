@@ -79,6 +79,8 @@ ALIKE = {
     ("local", "slow"),
     ("local", "stop"),
     ("standby", "switch"),
+    # These need two sites, and are tried in tests/recovery.
+    *(("standby", verb) for verb in ("arm", "disarm", "rejoin")),
     # These need a relay, and are tried in tests/relay.
     *(("relay", verb) for verb in ("skip", "replay", "resume", "forget")),
 }

@@ -41,6 +41,8 @@ MAY = {
         "take_over",
         "replay",  # Its handler asks for the other roles.
         "admit_writes",
+        "arm_standby",
+        "rejoin",
         "add_member",
         "remove_member",
         "hand_over",

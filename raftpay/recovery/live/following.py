@@ -29,7 +29,9 @@ from raftpay.recovery.blocks import PAGE, UNKNOWN, Block, continuing, link, may_
 from raftpay.recovery.heirs import Succession, line_of
 from raftpay.recovery.live.inheriting import lease_of, replaced
 from raftpay.recovery.live.lanes import Lane, rest
+from raftpay.recovery.live.stretch import Stretch
 from raftpay.recovery.outside import Outside
+from raftpay.recovery.stores.store import Store
 from raftpay.recovery.trust import Trust
 from raftpay.replica.epochs import encode_followed, is_known
 from raftpay.replica.replica import Replica
@@ -47,6 +49,9 @@ _SILENCE_S_MAX: Final = 60.0
 _CLOSING_S_MAX: Final = 3.0
 # Proposed before the event loop has another turn.
 _TURN_ENTRIES: Final = 32
+_ORPHANED: Final = (
+    "another cluster has replaced the one that it follows: restore this standby anew, with `raftpay standby rejoin`"
+)
 
 
 class Following:
@@ -57,6 +62,7 @@ class Following:
     _claimed_s: since then this cluster is the heir of the other one; None if this node does not know that.
     _problem: why it does not go on, or "". _damaged: the names of blocks that could not be read.
     _link: an index, and the link of the other log after it. _round_s: when the last attempt to catch up began.
+    silence: this node has led, read the backup, and found no new entry there.
     """
 
     def __init__(self, replica: Replica, cluster_id: str, config: StandbyConfig, outside: Outside) -> None:
@@ -70,7 +76,7 @@ class Following:
         self._lane = Lane(replica, outside.threads)
         self._surveying = Lane(replica, outside.threads)
         self._has_stopped = self._is_orphaned = self._has_other_cas = False
-        self._round_s = self._now_s()
+        self._round_s, self.silence = self._now_s(), Stretch()
 
     def start(self) -> None:
         self._lane.begin(self._run())
@@ -82,15 +88,23 @@ class Following:
         """None once the books have taken over: they follow nobody any more."""
         if self._has_taken_over():
             return None
-        problem, age_s = self._problem, self._age_s()
+        problem, age_s = self.problem, self._age_s()
         if not problem and self._time_ns and age_s > _SILENCE_S_MAX:
             problem = f"nothing has been backed up for {age_s:.0f} s: is the first cluster running, and its backup?"
         if not problem and not self._time_ns and self._now_s() - self._round_s > _SILENCE_S_MAX:
             problem = "the source does not answer"
-        if self._is_orphaned:
-            problem = "another cluster has replaced the one that it follows: restore this standby anew"
         index, problem = self._replica.machine.epoch.index, problem or self._surveying.lasting_problem
         return FollowingInfo(self._config.source, index, self._time_ns, problem, self._is_orphaned, self._has_other_cas)
+
+    @property
+    def problem(self) -> str:
+        """What is wrong with this standby itself, or ""."""
+        return _ORPHANED if self._is_orphaned else self._problem
+
+    @property
+    def store(self) -> Store:
+        """Not for the event loop. Raises ConfigError."""
+        return self._open().store
 
     async def _survey(self) -> None:
         """Find out whether this standby could still take over, and serve the same clients."""
@@ -181,7 +195,9 @@ class Following:
     async def _run(self) -> None:
         try:
             while not self._has_taken_over():
+                index = self._replica.machine.epoch.index
                 await self._try_catch_up()
+                self._note_silence(index)
                 await rest(_INTERVAL_S, self._is_awaited)
         except WrongBooksError as error:
             self._problem = str(error)
@@ -191,6 +207,14 @@ class Following:
             self._problem = f"an internal error, {error!r}. Restart this node"
             logger.error("the standby has stopped following", exc_info=error)
         self._has_stopped = True
+
+    def _note_silence(self, index: int) -> None:
+        """index: of the other log, before the round that has just ended."""
+        is_complete = self._complete_s == self._round_s
+        if not is_complete or index != self._replica.machine.epoch.index:
+            self.silence.end()
+        if is_complete:
+            self.silence.extend(began_s=self._round_s, now_s=self._now_s())
 
     def _is_awaited(self) -> bool:
         is_new = not self._complete_s and self._replica.raft.is_ready

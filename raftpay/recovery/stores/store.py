@@ -96,7 +96,7 @@ class FolderStore:
         return is_new
 
     def _create(self, name: str, data: bytes) -> bool:
-        root, part = os.stat(self._root), f"{_PARTS}/{time.time_ns()}-{secrets.token_hex(8)}"
+        root, part = os.stat(self._root), part_name(time.time_ns(), secrets.token_hex(8))
         file = self._in_folders(part, root, lambda: self._disk.create(part))
         try:
             _share(self._root / part, root)
@@ -337,6 +337,11 @@ def check_put_new(store: Store) -> None:
             "store ignores `If-None-Match: *`, so two nodes could replace each other's backups: upgrade it, or use "
             "another"
         )
+
+
+def part_name(now_ns: int, writer: str) -> str:
+    """Of an object that is needed only for a moment. writer: in hex."""
+    return f"{_PARTS}/{now_ns}-{writer}"
 
 
 def left_over(store: Store, now_ns: int) -> list[str]:

@@ -1,0 +1,57 @@
+"""`raftpay standby rejoin`: a replaced cluster becomes the standby of the live ledger."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+
+from raftpay.errors import ConfigError
+from raftpay.ops.rejoin import Site, States, has_rejoined
+from raftpay.recovery.keys import Keys
+from raftpay_cli.backup import identity_option
+from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.output import emit, facts, say
+from raftpay_cli.settings import Settings
+
+# The live cluster may be taking its first backup, and each node restarts.
+_DEADLINE_S_MIN: Final = 60.0
+
+
+@click.command(cls=Command)
+@identity_option
+@pass_settings
+def rejoin(settings: Settings, identity: Path | None) -> int:
+    """Make a cluster that was replaced, or an orphaned standby, the standby of the live ledger.
+
+    Run it once, with that site's file, while all its nodes run. Each node restores the backup, moves its old data into
+    a folder aside-TIME, and goes on as a standby. Nothing is deleted. Safe to repeat; refused for the live ledger.
+    """
+    if settings.given_addresses:
+        raise click.UsageError("this needs all nodes of the site: give its file with --config, and no --address")
+    if identity is not None and Keys.load(identity).identity is None:
+        raise ConfigError(f"{identity} only writes backups: expected backup.identity, which reads them")
+    site = Site(settings.cluster(), settings.certificate(), max(settings.deadline_s, _DEADLINE_S_MIN))
+    states = site.look()
+    if has_rejoined(states):
+        code, told = ExitCode.DONE_BEFORE, "This is the standby of the live ledger already; nothing was changed."
+    else:
+        states = site.rejoin(states, b"" if identity is None else identity.read_bytes(), say)
+        code = settings.settle("This cluster is the standby of the live ledger.")
+        site.wait_following()
+        told = (
+            "This cluster is now the standby of the live ledger. It promotes itself only after `raftpay standby arm`. "
+            "After a loss, keep the old data until `raftpay reconcile --old DIR` finds nothing missing."
+        )
+    emit({"nodes": msgspec.to_builtins(states)}, is_json=settings.is_json, table=lambda: [facts(_facts(states))])
+    say(told)
+    return code
+
+
+def _facts(states: States) -> Iterator[tuple[str, str]]:
+    first = next(iter(states.values()))
+    yield "follows", f"{first.source}, bootstrap id {first.live:x}"
+    for name, state in states.items():
+        yield f"old data of {name}", state.aside or "none"
