@@ -6,7 +6,7 @@ at its first refusal.
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, groupby
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -15,6 +15,7 @@ from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Result, Transaction, Transfer, TransferFlag
 
 Event = Account | Transfer | Transaction
+Some = TypeVar("Some", bound=Event)
 
 # Events in one call, which has its own deadline. A longer chain is a batch of its own.
 BATCH_EVENTS: Final = 500
@@ -89,9 +90,9 @@ def _create(client: Client, batch: list[Any]) -> Outcomes[Any]:  # Any: events o
     return client.create_transactions(batch, sent_before=True)
 
 
-def batches(events: Iterable[Event]) -> list[list[Event]]:
+def batches(events: Iterable[Some]) -> list[list[Some]]:
     """Each is of one kind, and imported or not. Raises ConfigError for a chain that no request can hold."""
-    found: list[list[Event]] = []
+    found: list[list[Some]] = []
     for _, alike in groupby(_chains(events), lambda chain: (type(chain[0]), _is_imported(chain[0]))):
         found.append([])
         for chain in alike:
@@ -101,9 +102,9 @@ def batches(events: Iterable[Event]) -> list[list[Event]]:
     return found
 
 
-def _chains(events: Iterable[Event]) -> Iterator[list[Event]]:
+def _chains(events: Iterable[Some]) -> Iterator[list[Some]]:
     """The last one may be open, which the ledger refuses."""
-    chain: list[Event] = []
+    chain: list[Some] = []
     for event in events:
         if chain and (type(event) is not type(chain[0]) or len(chain) == BATCH_EVENTS_MAX):
             raise ConfigError(

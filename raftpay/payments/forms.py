@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Final, NamedTuple, NoReturn, Protocol
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from raftpay import money
-from raftpay.app.requests import account_of
+from raftpay.app.requests import account_of, transfer_of
 from raftpay.ledger import (
     CODE_MAX,
     CURRENCY_LENGTH_MAX,
@@ -27,7 +27,6 @@ from raftpay.ledger import (
     Result,
     ResultClass,
     Transfer,
-    TransferFlag,
 )
 from raftpay.ledger.metadata import is_metadata
 from raftpay.payments.teller import Strange
@@ -54,6 +53,7 @@ ACCOUNT_FLAGS: Final = {
     if flag.name
 }
 
+_BOTH_LIMITS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _AMOUNT_INVALID: Final = CreateTransferResult.AMOUNT_INVALID
 # By number: the numbers are contiguous from 0.
 _TRANSFER_RESULTS: Final = tuple(CreateTransferResult)
@@ -192,26 +192,18 @@ class PaymentForm:
             refuse(invalid.ACCOUNTS_MUST_BE_DIFFERENT, f"debit_account and credit_account are both {debit_account!r}")
         currency = read_currency(fields["currency"], self.own_currencies)
         amount = read_amount(fields["amount"], currency, self.exponents, _AMOUNT_INVALID)
-        flags, timeout_s = _pending(fields) if fields.get("pending") or fields.get("timeout_s") else (0, 0)
+        hold = _pending(fields) if fields.get("pending") or fields.get("timeout_s") else None
         code = read_code(fields["code"], invalid.CODE_INVALID) if "code" in fields else 0
         reference = fields.get("reference", "")
         if len(reference) > REFERENCE_LENGTH_MAX:
             check_reference(reference, invalid.REFERENCE_INVALID)
         metadata = None if _PAYMENT_COLUMNS.issuperset(fields) else _metadata(fields, invalid.METADATA_INVALID)
+        # A plain payment has no default and no implied flag, so it need not take the slower way through app/.
         payment = Transfer(
-            payment_id,
-            debit_account,
-            credit_account,
-            amount,
-            code,
-            flags,
-            reference,
-            currency,
-            "",
-            timeout_s,
-            0,
-            metadata,
+            payment_id, debit_account, credit_account, amount, code, 0, reference, currency, "", 0, 0, metadata
         )
+        if hold:
+            payment = transfer_of(asdict(payment) | hold)
         if given_id is None:
             self.made_ids += 1
             if self.make_id:
@@ -265,7 +257,12 @@ class AccountForm:
             "reference": check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID),
             "metadata": _metadata(fields, invalid.METADATA_INVALID),
         }
-        return account_of({"id": account_id, "currency": currency, "overdraft_limit": minor, **read}, is_from_file=True)
+        made = account_of({"id": account_id, "currency": currency, "overdraft_limit": minor, **read}, is_from_file=True)
+        if made.flags & _BOTH_LIMITS == _BOTH_LIMITS:
+            other = "an overdraft_limit" if minor else "debits_must_not_exceed_credits"
+            why = f"found credits_must_not_exceed_debits and {other}: an account is limited on one side only"
+            refuse(invalid.FLAGS_ARE_MUTUALLY_EXCLUSIVE, f"{why}, so remove one of them")
+        return made
 
     def why(self, number: int) -> "Why":
         result = _ACCOUNT_RESULTS[number]
@@ -323,8 +320,8 @@ def check_reference(text: str, result: Result) -> str:
     return text
 
 
-def _pending(fields: Mapping[str, str]) -> tuple[int, int]:
-    """The flags and the timeout of a transfer."""
+def _pending(fields: Mapping[str, str]) -> dict[str, object] | None:
+    """The flags and the timeout of a hold; None if it is none."""
     word = fields.get("pending", "").strip().lower()
     if word not in _WORDS:
         raise malformed(f"pending is {word[:40]!r}: expected true or false, or nothing for false")
@@ -334,7 +331,7 @@ def _pending(fields: Mapping[str, str]) -> tuple[int, int]:
     if int(timeout) and not _WORDS[word]:
         result = CreateTransferResult.TIMEOUT_RESERVED_FOR_PENDING_TRANSFER
         refuse(result, f"timeout_s is {timeout}, but pending is not true: only a pending transfer times out")
-    return (TransferFlag.PENDING.value if _WORDS[word] else 0), int(timeout)
+    return {"flags": ["pending"], "timeout_s": timeout} if _WORDS[word] else None
 
 
 def _account_flags(text: str) -> list[str]:

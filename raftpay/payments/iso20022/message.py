@@ -19,6 +19,7 @@ from hashlib import blake2b
 from typing import BinaryIO, Final, NamedTuple
 
 from raftpay import money
+from raftpay.app.requests import transfer_of
 from raftpay.ledger import REFERENCE_LENGTH_MAX, Transfer, TransferFlag
 from raftpay.ledger.types import METADATA_VALUE_LENGTH_MAX
 from raftpay.payments.ids import SeenIds, digest
@@ -245,8 +246,8 @@ class Message:
         if reason := fields.get("RtrRsnInf/Rsn/Cd"):
             metadata[values.RETURN_REASON] = reason[:4]
         reference = fields.get("RtrRsnInf/AddtlInf", "")[:REFERENCE_LENGTH_MAX]
-        flags = int(TransferFlag.REVERSAL)
-        return Transfer(names.id, "", "", amount, 0, flags, reference, currency, target, metadata=metadata), names
+        read = {"id": names.id, "amount": amount, "currency": currency, "reference": reference, "metadata": metadata}
+        return transfer_of(read | {"target_id": target}, TransferFlag.REVERSAL), names
 
     def _is_new_debtor(self, debtor: str) -> bool:
         if debtor in self.debtors or len(self.debtors) == DEBTORS_MAX:
@@ -295,7 +296,8 @@ def _credit_transfer(names: Names, debtor: str, fields: Fields, amount: int, cur
     if len(reference) > REFERENCE_LENGTH_MAX:
         metadata[values.REFERENCE_CONTINUED] = reference[REFERENCE_LENGTH_MAX:][:METADATA_VALUE_LENGTH_MAX]
         reference = reference[:REFERENCE_LENGTH_MAX]
-    return Transfer(names.id, debtor, creditor, amount, 0, 0, reference, currency, metadata=metadata)
+    read = {"id": names.id, "amount": amount, "currency": currency, "reference": reference, "metadata": metadata}
+    return transfer_of(read | {"debit_account": debtor, "credit_account": creditor})
 
 
 def _identity(kind: str, transfer: Transfer, names: Names) -> str:

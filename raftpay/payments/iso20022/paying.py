@@ -2,9 +2,12 @@
 
 import asyncio
 import io
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final, Literal
+from itertools import islice
+from typing import Literal
 
+from raftpay.app.sending import batches
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, Rejected
 from raftpay.ledger import CreateTransferResult, Transfer
@@ -13,9 +16,6 @@ from raftpay.payments.iso20022.message import Message
 from raftpay.payments.iso20022.parsing import MessageError
 from raftpay.payments.iso20022.status import REFUSED, Statuses, answer_name, refusal
 from raftpay.payments.register import is_restored
-
-# Payments per request: encoding them takes about a millisecond of the caller's event loop.
-_BATCH: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,11 +46,11 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
     message, record, created = Message(), booking.Record(), 0
     statuses = Statuses(message, io.BytesIO())
     try:
-        numbers, payments = await asyncio.to_thread(_read, data, message, statuses)
+        numbers, parts = await asyncio.to_thread(_read, data, message, statuses)
         record = await booking.begin(client, message, deadline_s=deadline_s)
-        for start in range(0, len(payments), _BATCH):
-            results = await booking.send(client, payments[start : start + _BATCH], deadline_s=deadline_s)
-            statuses.note(numbers[start : start + _BATCH], results)
+        for batch in parts:
+            results = await booking.send(client, batch, deadline_s=deadline_s)
+            statuses.note([*islice(numbers, len(batch))], results)
             created += results.count(CreateTransferResult.CREATED)
         if statuses.is_final and not record.done_at:
             record = record._replace(done_at=await booking.finish(client, message, deadline_s=deadline_s))
@@ -65,12 +65,12 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
     return Answer(xml.getvalue(), answer_name(message), state, statuses.status, created=created)
 
 
-def _read(data: bytes, message: Message, statuses: Statuses) -> tuple[list[int], list[Transfer]]:
-    """The payments that are due, and their numbers."""
+def _read(data: bytes, message: Message, statuses: Statuses) -> tuple[Iterator[int], list[list[Transfer]]]:
+    """The numbers of the payments that are due, and their batches."""
     numbers, payments = [], []
     for number, (payment, names) in enumerate(message.read(io.BytesIO(data)), 1):
         statuses.add(names)
         if not names.due:
             numbers.append(number)
             payments.append(payment)
-    return numbers, payments
+    return iter(numbers), batches(payments)
