@@ -267,7 +267,7 @@ def test_a_thorough_start_notices_that_an_old_file_is_gone():
 
 
 def test_runs_are_not_merged_past_what_their_offsets_can_tell_apart(monkeypatch):
-    monkeypatch.setattr("raftpay.archive.index.index.ORDINALS_MAX", 50)
+    monkeypatch.setattr("raftpay.archive.index.run_set.ORDINALS_MAX", 50)
     archive, maker = EagerArchive.open(SimDisk(), "pay-1", PLAIN), HistoryMaker(Random(1))
     for _ in range(8):
         run(archive.seal(maker.segment(20)))

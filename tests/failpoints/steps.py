@@ -27,7 +27,7 @@ ACTS: Final = {
     "Archive.seal": "sealing",
     "Archive.take_in": "taking in",
     "derive": "taking in",
-    "Index._merge": "merging",
+    "RunSet._merge": "merging",
     "write_chunk": "fetch",
     "SnapshotStore.receive": "install",
     "SnapshotStore.receive_file": "install",

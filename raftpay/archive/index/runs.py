@@ -41,7 +41,8 @@ PAGE_ENTRIES: Final = CONTENT_BYTES // 12
 OFFSETS_START: Final = 8 * PAGE_ENTRIES
 # Offsets have 32 bits.
 ORDINALS_MAX: Final = 2**32 - 1
-_NAME: Final = re.compile(rf"{DERIVED_FOLDER}/ids-([0-9]{{8,}})-([0-9]{{8,}})\.run")
+IDS: Final = "ids"
+_NAME: Final = re.compile(rf"{DERIVED_FOLDER}/([a-z]+)-([0-9]{{8,}})-([0-9]{{8,}})\.run")
 _MAGIC: Final = b"raftpayI"
 _START: Final = struct.Struct("<8sII")
 # Whoever asks for so many keys at once will soon need the whole filter, which is then read in pieces of so many pages.
@@ -49,14 +50,14 @@ _MANY_KEYS: Final = 128
 _LOADED_PAGES: Final = 128
 
 
-def run_name(segments: range) -> str:
-    return f"{DERIVED_FOLDER}/ids-{segments[0]:08d}-{segments[-1]:08d}.run"
+def run_name(segments: range, prefix: str = IDS) -> str:
+    return f"{DERIVED_FOLDER}/{prefix}-{segments[0]:08d}-{segments[-1]:08d}.run"
 
 
-def segments_of(name: str) -> range | None:
+def segments_of(name: str, prefix: str = IDS) -> range | None:
     """The segments that a file with this name covers; None for another kind of file."""
     match = _NAME.fullmatch(name)
-    return None if match is None else range(int(match[1]), int(match[2]) + 1)
+    return None if match is None or match[1] != prefix else range(int(match[2]), int(match[3]) + 1)
 
 
 class Head(msgspec.Struct, frozen=True, array_like=True):
@@ -117,10 +118,12 @@ class Run:
     has_bad_filter: whether a block was found corrupt. Its keys may then all be in the run, which is no error.
     """
 
-    def __init__(self, head: Head, reading: Reading, open_file: Callable[[str], DiskFile | None]) -> None:
+    def __init__(
+        self, head: Head, reading: Reading, open_file: Callable[[str], DiskFile | None], prefix: str = IDS
+    ) -> None:
         self.head, self.layout = head, Layout(head)
         self.segments = range(head.first, head.last + 1)
-        self.name = run_name(self.segments)
+        self.name = run_name(self.segments, prefix)
         self.memory: mmap | None = None
         self._loaded_pages = 0
         self.has_bad_filter = False
