@@ -10,8 +10,8 @@ from typing import Final
 
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.background import Steps
-from raftpay.storage.disk import Disk
-from raftpay.storage.reserve import give_up
+from raftpay.storage.disk import PAGE_BYTES, Disk
+from raftpay.storage.reserve import release, reserved_bytes
 
 _PART_BYTES: Final = 1 << 20
 # Parts of this size go to the disk at once. Flushing a whole file at its end would hold up the journal's fsyncs.
@@ -34,12 +34,16 @@ def write_file(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
 
 def save_durably(disk: Disk, name: str, data: bytes) -> None:
     """As `write_file`, at once, and if need be with the room of the reserve."""
-    try:
-        finish(_write_temporary(disk, name, [data]))
-    except DiskFullError:
-        if not give_up(disk):
-            raise
-        finish(_write_temporary(disk, name, [data]))
+    piece_bytes = PAGE_BYTES
+    while True:
+        try:
+            finish(_write_temporary(disk, name, [data]))
+            break
+        except DiskFullError:
+            if not reserved_bytes(disk):
+                raise
+            release(disk, piece_bytes)
+            piece_bytes *= 2
     put_in_place(disk, temporary_name(name), name)
 
 

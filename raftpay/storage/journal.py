@@ -22,7 +22,7 @@ from typing import Self
 import msgspec
 
 from raftpay.errors import CorruptionError, DiskFullError, StorageError
-from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile, Preparation
+from raftpay.storage.disk import PAGE_BYTES, Disk, DiskFile
 from raftpay.storage.marks import Marks
 from raftpay.storage.payload_cache import PayloadCache
 from raftpay.storage.records import (
@@ -33,7 +33,7 @@ from raftpay.storage.records import (
     encode_record,
 )
 from raftpay.storage.recovery import Recovery, recover
-from raftpay.storage.reserve import Reserve
+from raftpay.storage.room import Room
 from raftpay.storage.scrub import SegmentReading
 from raftpay.storage.segment import RESET_NAME, JournalSegment, erase, first_segment, segment_name
 from raftpay.storage.sync_job import SyncGate, SyncJob
@@ -55,7 +55,7 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
 class JournalOptions:
     """segment_bytes: size of a full-size segment; the first ones are smaller (first_segment_bytes, then doubling).
     cache_bytes: how much of the newest payloads is kept in memory.
-    reserve_bytes: disk space reserved so that a node on a full disk can still save its hard state; 0 for none.
+    reserve_bytes: disk space reserved for the hard state and the last entries on a full disk; 0 for none.
     payload_bytes_max: the largest payload; one larger than a segment gets its own segment.
     cluster_id: stored in every file; another cluster's journal is refused.
     """
@@ -84,15 +84,14 @@ class Journal:
         self._marks = marks
         self._segments = segments  # at least one; the last is the one written to
         self._active = segments[-1]
-        self._reserve = Reserve(disk, options.reserve_bytes)
+        self._room = Room(disk, options.reserve_bytes)
         self._gate = SyncGate()
         self._failure: StorageError | None = None
         self._jobs: list[SyncJob] = []  # begun and not completed
         self._retired: list[DiskFile] = []  # removed, but perhaps in the hands of a job
         self._obsolete: list[DiskFile] = []  # compacted away, to be removed
         self._discards: list[Callable[[], None]] = []  # each waits until a removal is done
-        self._preparation: Preparation | None = None  # of the segment after the active one
-        self._prepare_at = self._active.size // 2  # the byte of the active segment at which that is begun
+        self._prepare_at = self._active.size // 2  # the byte of the active segment at which the next is prepared
         self.first_index = segments[0].first_index
         self.last_index = self._active.last_index
         self.last_term = self._active.last_term
@@ -125,8 +124,17 @@ class Journal:
             raise
         journal = cls(disk, options, marks, segments)
         journal.recovery = recovery
-        journal._reserve.try_restore()
         return journal
+
+    @property
+    def is_full(self) -> bool:
+        """Whether its disk has no room for another segment. Appends then use up the reserve (room.py)."""
+        return self._room.is_full
+
+    def look_for_room(self) -> None:
+        """Clear `is_full` if there is room again."""
+        if self._failure is None:
+            self._room.look(segment_name(self._active.number + 1), self._next_size())
 
     def term_at(self, index: int) -> int:
         """The term of an entry, or of the one before first_index (0 before entry 1)."""
@@ -290,8 +298,8 @@ class Journal:
     def append(self, index: int, term: int, payload: bytes) -> None:
         """Write the next entry; it is not synced yet.
 
-        Raises DiskFullError if it needs a new segment and there is no space; nothing has changed then, and it may be
-        tried again.
+        Raises DiskFullError if it needs a new segment and not even the reserve has the space; nothing has changed
+        then, and it may be tried again.
         """
         if self._failure is not None:
             raise self._refusal()
@@ -307,6 +315,7 @@ class Journal:
         try:
             segment.file.pwrite(record, start)
         except DiskFullError:
+            self._room.is_full = True
             self._erase_half_written(segment, start, start + len(record))
             raise
         except StorageError as error:
@@ -421,9 +430,7 @@ class Journal:
         """
         if self._failure is not None:
             raise self._refusal()
-        if self._preparation is not None:
-            self._preparation.cancel()
-            self._preparation = None
+        self._room.cancel()
         # Not the next number: a power failure may bring back the name of the cancelled preparation.
         header = SegmentHeader(self._marks.now.cluster, self._active.number + 2, index + 1, term)
         with self._gate.shut():
@@ -491,9 +498,7 @@ class Journal:
 
     def close(self) -> None:
         """Close the files; unsynced entries stay so. Waits for a running sync; one that has not started fails."""
-        if self._preparation is not None:
-            self._preparation.cancel()
-            self._preparation = None
+        self._room.cancel()
         with self._gate.shut():
             self._jobs.clear()
             self._close_retired()
@@ -514,35 +519,23 @@ class Journal:
         return StorageError(f"the journal accepts nothing more after an error: {self._failure}")
 
     def _next_size(self) -> int:
-        return min(self._options.segment_bytes, 2 * self._active.size)
+        return min(self._options.segment_bytes, max(self._options.first_segment_bytes, 2 * self._active.size))
 
     def _prepare_next(self) -> None:
-        """Start to prepare the next segment if there is space; if not, the append that needs it will report that."""
         self._prepare_at += max(1, self._active.size // 16)
-        if self._preparation is not None:
-            return
-        name, size = segment_name(self._active.number + 1), self._next_size()
-        with suppress(StorageError):
-            if self._reserve.try_restore() and self._disk.free_bytes() >= size:
-                self._preparation = self._disk.prepare(name, size, is_filled=self._active.has_short_entries)
+        name = segment_name(self._active.number + 1)
+        self._room.prepare(name, self._next_size(), is_filled=self._active.has_short_entries)
 
     def _roll_over(self, index: int, needed_bytes: int) -> JournalSegment:
         """Make the next segment the active one. Raises DiskFullError; nothing has changed then."""
-        size = max(self._next_size(), SEGMENT_HEADER_BYTES + needed_bytes)
-        preparation, self._preparation = self._preparation, None
-        name = segment_name(self._active.number + 1)
-        if preparation is None:
-            if not self._reserve.try_restore() or self._disk.free_bytes() < size:
-                raise DiskFullError(f"{name}: no space for its {size} bytes. Free some; it continues by itself")
-            preparation = self._disk.prepare(name, size)
+        header = SegmentHeader(self._marks.now.cluster, self._active.number + 1, index, self.last_term)
+        name, preparation = segment_name(header.number), None
         try:
-            file = preparation.take()
-            if file.size() < size:
-                file.preallocate(size)
-            header = SegmentHeader(self._marks.now.cluster, self._active.number + 1, index, self.last_term)
+            file, preparation = self._room.take(name, self._next_size(), size_min=SEGMENT_HEADER_BYTES + needed_bytes)
             file.pwrite(header.encode(), 0)
         except DiskFullError:
-            preparation.cancel()
+            if preparation is not None:
+                preparation.cancel()
             raise
         except StorageError as error:
             self._failure = error
@@ -567,9 +560,7 @@ class Journal:
         self._marks.store_durably(
             cut_segment=segment.number, cut_offset=start, synced_index=min(self.synced_index, index - 1)
         )
-        if self._preparation is not None:
-            self._preparation.cancel()
-            self._preparation = None
+        self._room.cancel()
         place = self._segments.index(segment) + 1
         victims, self._segments = self._segments[place:], self._segments[:place]
         self._remove(victims)

@@ -1,8 +1,10 @@
-"""The reserve: a file that reserves disk space, so that a node on a full disk can still finish what it accepted.
+"""The reserve: a file that holds disk space for what a node must still write when its disk is full.
 
-The journal creates it, and starts no new segment while it is incomplete. `save_durably` sacrifices it if a small file
-that must be written (the hard state) finds no space; the journal restores it when there is space again.
+That is its term and vote (files.py), and the entries without which no leader could answer reads (room.py). The space is
+released in small pieces, because whatever has filled the disk may take the rest of a piece.
 """
+
+from contextlib import closing
 
 from raftpay.errors import DiskFullError
 from raftpay.storage.disk import Disk
@@ -10,45 +12,33 @@ from raftpay.storage.disk import Disk
 RESERVE_NAME = "reserve"
 
 
-class Reserve:
-    """size_bytes: how much to reserve; 0 for nothing."""
-
-    def __init__(self, disk: Disk, size_bytes: int) -> None:
-        self._disk = disk
-        self._size_bytes = size_bytes
-
-    def try_restore(self) -> bool:
-        """Whether the reserve is complete, after restoring it if there is space."""
-        disk = self._disk
-        if self._size_bytes == 0:
-            return True
-        if disk.exists(RESERVE_NAME):
-            file = disk.open(RESERVE_NAME)
-            try:
-                if file.size() >= self._size_bytes:
-                    return True
-            finally:
-                file.close()
-            disk.remove(RESERVE_NAME)
-        if disk.free_bytes() < self._size_bytes:
-            return False
-        try:
-            file = disk.create(RESERVE_NAME)
-        except DiskFullError:
-            return False
-        try:
-            file.preallocate(self._size_bytes)
-        except DiskFullError:
-            disk.remove(RESERVE_NAME)
-            return False
-        finally:
-            file.close()
+def try_restore(disk: Disk, size_bytes: int) -> bool:
+    """Whether the reserve has this size, after restoring it if there is space for all of it."""
+    lacking = size_bytes - reserved_bytes(disk)
+    if lacking <= 0:
         return True
-
-
-def give_up(disk: Disk) -> bool:
-    """Free space by removing the reserve. False if there is none."""
-    if not disk.exists(RESERVE_NAME):
+    if disk.free_bytes() < lacking:
         return False
-    disk.remove(RESERVE_NAME)
+    try:
+        with closing(disk.open(RESERVE_NAME) if disk.exists(RESERVE_NAME) else disk.create(RESERVE_NAME)) as file:
+            file.preallocate(size_bytes)
+    except DiskFullError:
+        return False
     return True
+
+
+def reserved_bytes(disk: Disk) -> int:
+    if not disk.exists(RESERVE_NAME):
+        return 0
+    with closing(disk.open(RESERVE_NAME)) as file:
+        return file.size()
+
+
+def release(disk: Disk, size_bytes: int) -> None:
+    """Free so much of an existing reserve, or all that is left."""
+    left = reserved_bytes(disk) - size_bytes
+    if left <= 0:
+        disk.remove(RESERVE_NAME)
+        return
+    with closing(disk.open(RESERVE_NAME)) as file:
+        file.truncate(left)
