@@ -78,6 +78,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_compiled: whether it runs the compiled ledger; if not, the same in Python, several times slower.
     usage: None from a node of an older release. relays: the endpoints that relays have reported.
     restored_to: the option with which a restore to an earlier point filled its disk, such as "--before ID"; or "".
+    is_disk_full: its journal has no room but its reserve.
     failed_entry: the log entry at which its last run stopped, and why, until it is past that; or "".
     """
 
@@ -120,6 +121,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     restored_to: str = ""
     relays: list[EndpointInfo] = []
     failed_entry: str = ""
+    is_disk_full: bool = False
     expiring_clients: list[ExpiringClient] = []
     data_directory: str
     pid: int

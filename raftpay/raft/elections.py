@@ -82,7 +82,7 @@ class Elections:
         if not is_led or now() - self._leader_contact_s < self._pace.heartbeat_s:
             return []
         self.is_led_by(peer, term)
-        return [(peer, HeartbeatReply(term, 0, 0))]
+        return [(peer, HeartbeatReply(term, 0, 0, is_full=self._log.journal.is_full))]
 
     def leader_hung_up(self, *, may_stand: bool) -> None:
         """The leader has closed its connection: stand for election soon, or leave the first try to others.

@@ -21,6 +21,7 @@ from raftpay.raft.elections import Elections
 from raftpay.raft.entries import REGULAR
 from raftpay.raft.following import Following
 from raftpay.raft.foundation import Foundation
+from raftpay.raft.full_disks import FullDisks
 from raftpay.raft.log import RaftLog
 from raftpay.raft.member_changes import MemberChanges
 from raftpay.raft.membership import Membership
@@ -100,6 +101,7 @@ class Engine:
         self.replication = Replication(options, log, self.stock, self.membership)
         self.changes = MemberChanges(log, self.stock, self.membership, self.replication, self._add)
         self.following = Following(log, self.stock)
+        self.full_disks = FullDisks(options.name, log.journal, self.stock, self.membership)
         self.applier = Applier(log, self.stock, prepare, apply)
         self.notes = Notes(options, self.membership, clock_ns)
         self.foundation = Foundation(
@@ -168,8 +170,8 @@ class Engine:
 
     @property
     def may_answer(self) -> bool:
-        """Is ready, and no other member's books raise a doubt (books.py)."""
-        return self.stock.is_ready and not self.notes.books.doubt
+        """Leads, has all that was committed, and no other member's books raise a doubt (books.py)."""
+        return (self.stock.is_ready or self.full_disks.needs_no_commit) and not self.notes.books.doubt
 
     def match_index(self, peer: str) -> int | None:
         """How far a follower's journal is known to equal ours; None if this node does not lead."""
@@ -234,6 +236,7 @@ class Engine:
 
     def tick(self) -> None:
         """Let time pass: elections, heartbeats, commit, apply. Raises EngineStoppedError on a fatal error."""
+        self.full_disks.tick()
         if self.stock.role == LEADER:
             self._tick_as_leader()
         else:
@@ -394,6 +397,8 @@ class Engine:
         reply = self.following.append(message)
         self._check_members()
         self._commit_to(self.following.committed(message.commit_index))
+        if self.log.journal.is_full:
+            self._send(peer, HeartbeatReply(self.term, 0, 0, is_full=True))
         if reply is not None:
             self._send(peer, reply)
 
@@ -405,13 +410,15 @@ class Engine:
             self.notes.from_leader(message.note)
             self.membership.promises.note(peer, index=message.held_index)
             self._commit_to(self.following.committed(message.commit_index))
-        self._send(peer, HeartbeatReply(self.term, message.round, message.sent_us, self.notes.to_leader()))
+        note, is_full = self.notes.to_leader(), self.log.journal.is_full
+        self._send(peer, HeartbeatReply(self.term, message.round, message.sent_us, note, is_full))
 
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
         if self.elections.is_followed_by(peer, reply.term):
             progress = self.replication.followers[peer]
             progress.confirmed_round = max(progress.confirmed_round, reply.round)
-            if reply.sent_us:  # 0 if it acknowledges part of a long message (`receiving`): no time to measure.
+            self.full_disks.told(peer, is_full=reply.is_full)
+            if reply.sent_us:  # 0 if it answers entries, or a part of them (`receiving`): no time to measure.
                 self.membership.measured(peer, int(now() * 1e6) - reply.sent_us)
                 self.notes.from_follower(peer, reply)
 
@@ -453,6 +460,7 @@ class Engine:
         else:
             self.applier.abandon()
             self.replication.end()
+            self.full_disks.followers.clear()
             if self.snapshots is not None:
                 self.snapshots.compaction.pinned = None
         self.reads.abandon(None)

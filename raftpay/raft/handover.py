@@ -138,7 +138,9 @@ class Handover:
 
     def cannot_serve(self, why: str) -> None:
         """This node refuses writes for a reason that another one may not have."""
-        self._ask(why, self._successors(0), _CANNOT_SERVE_EVERY_S)
+        disks = self._engine.full_disks
+        if not disks.blocking or disks.has_majority_with_room:
+            self._ask(why, [name for name in self._successors(0) if name not in disks.followers], _CANNOT_SERVE_EVERY_S)
 
     def tick(self) -> None:
         """Ask another node to lead if it is better suited."""
@@ -188,7 +190,7 @@ class Handover:
             return
         survey = Survey(self._vitals.peers | {name: own}, voters(engine.membership.members))
         sick = [other for other, vitals in survey.vitals.items() if vitals.is_resting or survey.sickness(other)]
-        self._unfit = sick + self._vitals.silent
+        self._unfit = sick + self._vitals.silent + sorted(engine.full_disks.followers)
         is_quiet = own.sent_bytes_s < BULK_BYTES_S
         if (round_trip_s := survey.round_trip_s(name)) < inf:
             engine.pace.pinged(round_trip_s, is_quiet=is_quiet)

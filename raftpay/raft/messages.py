@@ -160,12 +160,13 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
 
 
 class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):
-    """The reply to a Heartbeat, with the replying node's term."""
+    """The reply to a Heartbeat, with the replying node's term. is_full: its disk is (full_disks.py)."""
 
     term: Count
     round: Count
     sent_us: Count
     note: FollowerNote = FollowerNote()
+    is_full: bool = False
 
 
 class Link(Struct, frozen=True, array_like=True, gc=False):

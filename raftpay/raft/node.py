@@ -25,6 +25,7 @@ from raftpay.raft.driver import Driver, SyncsOf
 from raftpay.raft.engine import Engine
 from raftpay.raft.files import FILE_MESSAGES, Files
 from raftpay.raft.fitness import Fitness
+from raftpay.raft.full_disks import said_of
 from raftpay.raft.handover import Handover
 from raftpay.raft.log import RaftLog
 from raftpay.raft.members import Members
@@ -306,16 +307,25 @@ class RaftNode:
 
     # ---- requests ---------------------------------------------------------------------------------------------------
 
+    @property
+    def lack_of_room(self) -> str:
+        """Whose full disks keep this leader from taking writes; "" if none do."""
+        full = self._engine.full_disks.blocking
+        return said_of(full) if full else ""
+
     def propose(self, payload: bytes) -> asyncio.Future[object]:
         """Append an entry. The future returns the result of apply, or raises LeadershipLostError: committed or not is
         unknown.
 
         Raises NotLeaderError or DiskFullError at once, with nothing written.
         """
+        if lack := self.lack_of_room:
+            self.cannot_serve(lack)
+            raise DiskFullError(lack)
         return self._settled(partial(self.propose_then, payload))
 
     def propose_then(self, payload: bytes, done: Done) -> None:
-        """The same without a future, whose callbacks would wait for the next turn of the loop.
+        """The same despite `lack_of_room`, and without a future, whose callbacks would wait a turn of the loop.
 
         done: called from within the engine, perhaps at once. It must not call this node.
         """

@@ -16,13 +16,13 @@ from typing import Final, Self
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
 from raftpay.config import HistoryConfig, ScrubConfig
-from raftpay.errors import EntryFailedError
+from raftpay.errors import DiskFullError, EntryFailedError, StorageError
 from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.raft.catch_up import restore
 from raftpay.raft.node import RaftNode, RaftParts
 from raftpay.raft.options import RaftOptions
-from raftpay.raft.state_machine import SnapshotOptions, SnapshotParts
+from raftpay.raft.state_machine import RETRY_S, SnapshotOptions, SnapshotParts
 from raftpay.replica.failed_entries import PAUSE_S, FailedEntry, forget_failure, note_failure, try_read_failure
 from raftpay.replica.jobs import Jobs
 from raftpay.replica.machine import Machine
@@ -35,6 +35,7 @@ from raftpay.storage.distrust import check_trusted, distrust_if_wrong
 from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Journal, JournalOptions
 from raftpay.storage.snapshots import SnapshotStore
+from raftpay.storage.spill import SpillDisk
 
 # A leader that has to read more segments in place of its index lets another node lead.
 _SCANNED_SEGMENTS_MAX: Final = 4
@@ -86,18 +87,41 @@ class Replica:
         check_trusted(disk)
         self._failed_entry = try_read_failure(disk)
         self._pause: asyncio.TimerHandle | None = None
+        self._retry: asyncio.TimerHandle | None = None
         with ExitStack() as opened:
             self.journal = parts.journal(disk, options.journal)
             opened.callback(self.journal.close)
             # Before `restore`, which may leave the journal empty: a lost hard state would then look like a new node's.
             self.hard_state = parts.hard_state(disk, cluster_id)
             self.snapshots = parts.snapshots(disk, cluster_id)
-            self.archive = parts.archive(disk, cluster_id, cache_bytes=options.history.cache_bytes_max)
+            self.archive = self._open_archive()
             opened.callback(self.archive.close)
             self.ledger = Ledger(SealedFiles(self.archive), sizes=options.sizes)
             self.machine = parts.machine(self.ledger, self.archive)
             restore(self.journal, self.snapshots, self.machine)
             self._opened = opened.pop_all()
+
+    def _open_archive(self) -> Archive:
+        """Opening derives the files that are missing. On a full disk they stay in memory until there is room."""
+        cluster_id, cache_bytes = self._options.journal.cluster_id, self._options.history.cache_bytes_max
+        try:
+            return self._parts.archive(self.disk, cluster_id, cache_bytes=cache_bytes)
+        except DiskFullError as error:
+            logger.warning("no disk space for derived files, keeping them in memory error=%s", error)
+        spill = SpillDisk(self.disk)
+        archive = self._parts.archive(spill, cluster_id, cache_bytes=cache_bytes)
+        spill.is_spilling = False
+        return archive
+
+    def _write_spilled(self) -> None:
+        def done(error: StorageError | None) -> None:
+            if isinstance(error, DiskFullError):
+                self._retry = asyncio.get_running_loop().call_later(RETRY_S, self._write_spilled)
+            elif error is not None:
+                raise error
+
+        if isinstance(self.archive.disk, SpillDisk):
+            self.background.run(self.archive.disk.write_back(), done)
 
     @classmethod
     def open(cls, disk: Disk, options: ReplicaOptions, parts: ReplicaParts | None = None) -> Self:
@@ -171,6 +195,7 @@ class Replica:
             self._pause = asyncio.get_running_loop().call_later(PAUSE_S, self.raft.pause_applying())
         await self.raft.start()
         self.scrubbing.start()
+        self._write_spilled()
         self.sealing.tend_index()
 
     async def stop(self) -> None:
@@ -180,6 +205,8 @@ class Replica:
         self.scrubbing.stop()
         await self.raft.stop()
         await self.background.stop()
+        if self._retry is not None:
+            self._retry.cancel()
         await self.jobs.stop()
 
     def close(self) -> None:

@@ -65,7 +65,9 @@ class Acts:
 
     def _submit(self, call: Call, what: str, change: Operate | Access | None) -> None:
         act = Act(call.caller.name, what, change)
-        self._group_commit.submit(call, check_act(act, f"`{what}`"), is_single=True)
+        # Full disks must not keep an admin from revoking a token, or from adding members with larger ones.
+        request = replace(check_act(act, f"`{what}`"), is_urgent=change is None or isinstance(change, Access))
+        self._group_commit.submit(call, request, is_single=True)
 
     # ---- accounts ---------------------------------------------------------------------------------------------------
 

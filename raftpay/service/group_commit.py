@@ -23,7 +23,7 @@ from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
 from raftpay.replica.epochs import Epoch, Turn, encode_turn
 from raftpay.replica.replica import Replica
-from raftpay.service.calls import OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, Refusals, StandIn
+from raftpay.service.calls import DISK_FULL, OVERLOADED, UNAVAILABLE, UNKNOWN, UNSUPPORTED, Call, Refusals, StandIn
 from raftpay.service.command_time import CommandTime
 from raftpay.service.pacing import Pacing
 from raftpay.service.protection import Fences
@@ -57,6 +57,7 @@ TOO_EARLY: Final = (
     "{} cannot be used until every member of the cluster has command version {}, and one still has {}. Nothing was "
     "written: upgrade all nodes (`raftpay status` shows their releases), then send it again"
 )
+NO_ROOM: Final = "{}. Nothing was written. Reads go on, and payments resume by themselves once space is freed"
 ENDED: Final = "another cluster has taken over this ledger. Nothing was written: use the addresses of its nodes"
 
 # If a clock is set while a timer runs, the timer stays wrong until it fires: check again at least this often.
@@ -142,8 +143,8 @@ class GroupCommit:
             return ""
         if why := (self._fence is not None and self._fence.refusal) or self.host_refusal():
             return why
-        if self._is_disk_full:
-            return "its disk is full. Free some space, and payments resume by themselves"
+        if lack := self._raft.lack_of_room:
+            return f"{lack}. Free some space, and payments resume by themselves"
         if any(batch and batch[0].deadline < self._loop.time() for batch in self._in_flight.values()):
             return "a majority does not store what it is sent. Look at the logs and disks of the nodes that lag"
         try:
@@ -290,10 +291,12 @@ class GroupCommit:
     def _propose_next(self, take: Callable[[int, int], list[QueuedWrite]], events_max: int) -> list[QueuedWrite]:
         """Propose and return what `take` removes from the queue."""
         self._check_open()
-        batch, version = [], self.version
+        batch, version, lack = [], self.version, self._lack_of_room()
         for write in take(events_max, self._raft.options.entry_bytes_max - COMMAND_OVERHEAD_BYTES_MAX):
             if write.request.version > version:
                 write.call.refuse(UNSUPPORTED, TOO_EARLY.format(write.request.feature, write.request.version, version))
+            elif lack and not write.request.is_urgent:
+                write.call.refuse(DISK_FULL, NO_ROOM.format(lack))
             elif write.request.heavy_kib and (why := self.pacing.complaint(write.request.heavy_kib)):
                 write.call.refuse(OVERLOADED, why)
             elif write.request.after is None or write.may_follow:
@@ -309,6 +312,9 @@ class GroupCommit:
 
         after: the epoch that begins with it. version: `self.version`, if the caller has it.
         """
+        # A sweep can wait, unless it is to end a doubt that blocks all reads.
+        if not batch and after is None and self._lack_of_room() and not self._raft.notes.books.doubt:
+            return False
         try:
             # Later than every time in the log: the ledger has applied everything of earlier terms (is_ready), and later
             # times were given here.
@@ -320,11 +326,8 @@ class GroupCommit:
             self._proposed_count, self._proposed_s = self._proposed_count + 1, self._loop.time()
             self._raft.propose_then(command, partial(self._ended, self._proposed_count))
         except (NotLeaderError, DiskFullError, ClockError) as error:
-            self._tell_disk(error)
             self._refuse(batch, error)
             return False
-        if self._is_disk_full:
-            self._tell_disk(None)
         self._in_flight[self._proposed_count] = batch
         return True
 
@@ -337,14 +340,16 @@ class GroupCommit:
         """
         return max(self._ledger.version_min, min(self._raft.options.command_version, self._raft.command_version))
 
-    def _tell_disk(self, error: Exception | None) -> None:
-        is_full = isinstance(error, DiskFullError)
-        if is_full and not self._is_disk_full:
-            log_line(logger, logging.WARNING, "disk full, writes are refused until there is room", error=str(error))
-        if error is None and self._is_disk_full:
+    def _lack_of_room(self) -> str:
+        """Whose disks are too full for a write, or "". Asks another node to lead if that helps."""
+        if lack := self._raft.lack_of_room:
+            self._raft.cannot_serve(lack)
+            if not self._is_disk_full:
+                log_line(logger, logging.WARNING, "disk full, writes are refused until there is room", error=lack)
+        elif self._is_disk_full:
             log_line(logger, logging.INFO, "the disk has room again, writes are taken")
-        if is_full or error is None:
-            self._is_disk_full = is_full
+        self._is_disk_full = bool(lack)
+        return lack
 
     # ---- out of the log ---------------------------------------------------------------------------------------------
 

@@ -142,6 +142,7 @@ class Overview:
             usage=UsageInfo(time.process_time(), raft.sent_bytes, RealFile.written_bytes),
             restored_to=self._restored_to,
             failed_entry=str(self._replica.failed_entry or ""),
+            is_disk_full=self._replica.journal.is_full,
             expiring_clients=[
                 ExpiringClient(name, left_s)
                 for left_s, name in ([] if tls is None else tls.expiring_clients())

@@ -100,6 +100,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     by: the encoded name of its caller, which follows a batch of events in the log; size_bytes includes it.
     heavy_kib: about how much metadata its rows store, if that is unusually much for their number; otherwise 0.
     is_plain: its rows are known to store no metadata, not even that of their targets.
+    is_urgent: it is taken also while disks are full, out of their reserves.
     """
 
     encoded: msgspec.Raw
@@ -112,6 +113,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     by: bytes = b""
     heavy_kib: int = 0
     is_plain: bool = False
+    is_urgent: bool = False
 
     @property
     def weight(self) -> int:

@@ -1,0 +1,81 @@
+"""A group whose disks are full still elects leaders that answer reads."""
+
+import pytest
+
+from raftpay.storage.sim_disk import PLENTY_BYTES
+from tests.raft.lab import Lab
+
+
+def fill(lab: Lab, *names: str) -> None:
+    for name in names:
+        lab.disks[name].capacity_bytes -= lab.disks[name].free_bytes()
+
+
+def write_until_blocked(lab: Lab) -> None:
+    engine = lab.members[lab.leader()].engine
+    for _ in range(100):
+        if engine.full_disks.blocking:
+            return
+        lab.propose(b"%d" % len(lab.acknowledged) + bytes(5000))
+        lab.settle()
+    raise AssertionError("the leader goes on taking writes")
+
+
+def is_read(lab: Lab, name: str) -> bool:
+    ends = []
+    lab.members[name].engine.request_read(ends.append)
+    lab.settle()
+    if ends == [None]:
+        assert [payload for _, payload in lab.members[name].applied] == lab.acknowledged
+    return ends == [None]
+
+
+def test_reads_go_on_after_restarts_while_a_neighbour_takes_every_free_byte(lab: Lab) -> None:
+    lab.elect("n1")
+    fill(lab, *lab.names)
+    write_until_blocked(lab)
+
+    for _ in range(10):
+        for name in lab.names:
+            lab.kill(name)
+            fill(lab, name)
+            lab.start(name)
+        lab.connect_all()
+        lab.run_s(2, step_s=0.05)
+
+        assert all(is_read(lab, name) for name in lab.names)
+        assert lab.members[lab.leader()].engine.full_disks.blocking == lab.names
+
+
+def test_a_leader_with_room_takes_writes_only_while_a_majority_has_some(lab: Lab) -> None:
+    disks = lab.elect("n1").full_disks
+    fill(lab, "n2", "n3")
+    write_until_blocked(lab)
+    assert disks.blocking == ["n2", "n3"]
+
+    lab.disks["n2"].capacity_bytes = PLENTY_BYTES
+    lab.run_s(0.5)
+    assert disks.blocking == []
+
+    lab.kill("n2")
+    assert disks.blocking == ["n3"]
+
+
+@pytest.mark.parametrize("knows_commit", [True, False])
+def test_a_leader_that_cannot_commit_answers_only_if_it_knows_all_to_be_committed(lab: Lab, knows_commit) -> None:
+    lab.elect("n1")
+    lab.disks["n3"].open("reserve").truncate(20_000)
+    fill(lab, "n3")
+    for number in range(30):
+        lab.propose(b"%d" % number + bytes(5000))
+        lab.settle()
+    if knows_commit:
+        lab.run_s(0.2)
+
+    lab.kill("n1")
+    lab.run_s(2)
+
+    assert (lab.leader(), lab.members["n2"].engine.is_ready) == ("n2", False)
+    assert is_read(lab, "n2") == knows_commit
+    lab.isolate("n2")
+    assert not is_read(lab, "n2")
