@@ -138,6 +138,11 @@ def _is_colourful() -> bool:
 def main() -> NoReturn:
     """The console script `raftpay`."""
     secure()
+    try:
+        os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        # No terminal can hang up, so SIGHUP comes from a hook that has renewed certificates or rotated logs.
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
     code = run()
     # The exit code is final now.
     signal.signal(signal.SIGINT, signal.SIG_IGN)

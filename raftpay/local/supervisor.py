@@ -21,7 +21,7 @@ _LOOK_S: Final = 0.2
 _START_WATCH_S: Final = 10.0
 # Time for clients that wait for the end to receive the answer.
 _LAST_ANSWERS_S: Final = 2.0
-_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
 
 
 class Ending(Enum):
@@ -65,7 +65,8 @@ class Supervisor:
         cluster = self._cluster
         loop = asyncio.get_running_loop()
         cluster.open()
-        for number in _SIGNALS:
+        numbers = _SIGNALS if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (*_SIGNALS, signal.SIGHUP)
+        for number in numbers:
             loop.add_signal_handler(number, self._on_signal, signal.Signals(number))
         try:
             listener = listen(cluster.directory)
@@ -76,7 +77,7 @@ class Supervisor:
             return await self._stop()
         finally:
             await self._leave()
-            for number in _SIGNALS:
+            for number in numbers:
                 loop.remove_signal_handler(number)
 
     # --- the life of the cluster

@@ -54,7 +54,9 @@ class Up:
 
     def __init__(self, *words: str) -> None:
         command = [sys.executable, "-m", "raftpay_cli", "up", "--json", *words]
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+        self.process = subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True
+        )
         assert self.process.stdout is not None
         assert self.process.stderr is not None
         self.stdout, self.stderr = self.process.stdout, self.process.stderr
@@ -107,6 +109,7 @@ def test_up_says_where_everything_is_and_ctrl_c_stops_it() -> None:
     with run_up() as up:
         up.wait_ready()
         advice = up.wait_said("Ctrl-C")
+        up.process.send_signal(signal.SIGHUP)  # Harmless, because it has no terminal.
         status = raftpay("status", "--json")
         again = raftpay("up")
         code, said = up.end(signal.SIGINT)
