@@ -151,7 +151,8 @@ class _Handler(BaseHTTPRequestHandler):
         if self.command != "HEAD":
             self.wfile.write(body)
 
-    do_HEAD = do_GET
+    # HAProxy probes with OPTIONS.
+    do_HEAD = do_OPTIONS = do_GET
 
     def log_message(self, *_: object) -> None:
         """Requests are not logged."""

@@ -21,9 +21,9 @@ def _quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health_port, "LOOK_EVERY_S", 0.05)
 
 
-def get(port: int, path: str) -> tuple[int, str]:
+def get(port: int, path: str, method: str = "GET") -> tuple[int, str]:
     with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=20)) as connection:
-        connection.request("GET", path)
+        connection.request(method, path)
         response = connection.getresponse()
         return response.status, response.read().decode()
 
@@ -46,6 +46,7 @@ def test_a_node_is_alive_throughout_and_ready_only_while_the_cluster_takes_payme
                     if name == "n1":
                         assert (await answer_with(port, "/ready", "no cluster yet"))[0] == 503
                         assert await answer_with(port, "/alive", "") == (200, "alive\n")
+                        assert [get(port, path, "OPTIONS")[0] for path in ("/alive", "/ready")] == [200, 503]
                 leader, (follower, other) = await cluster.leader(), await cluster.followers()
                 for port in ports.values():
                     assert await answer_with(port, "/ready", "ready\n") == (200, "ready\n")
