@@ -419,6 +419,7 @@ class Connections:
                     other.tell(Operations.greet, Greeting(self.known.lineage))
 
     def _meet(self, connection: Connection) -> None:
+        self.known.roles = frozenset(connection.epoch.roles)
         # Whoever gives one address means that node, or a proxy.
         if len(self._given) > 1 and connection.epoch.founding_id:
             self.known.clusters.meet(connection.address, connection.epoch)

@@ -22,12 +22,14 @@ class KnownLedger:
 
     lineage: of its ledger; None until it has met an open one. A read-only one cannot have told it of a payment.
     copy: the lineage of the copy to which all its addresses belong, once that is established.
+    roles: whose operations it may call, as of the last greeting; none if the node did not say.
     """
 
     def __init__(self, lineage: int | None = None) -> None:
         """lineage: as the caller knows it, which may be that of a copy."""
         self.lineage = self.copy = lineage
         self.clusters = Clusters()
+        self.roles: frozenset[str] = frozenset()
 
     def meet(self, epoch: EpochInfo) -> None:
         if self.lineage is None and epoch.is_open and not self.is_foreign_copy(epoch):

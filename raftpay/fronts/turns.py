@@ -24,9 +24,12 @@ class Turns:
                 self._loop.call_soon(self._next_turn)
             self._used_s[name] = self._used_s.get(name, 0.0) + took_s
 
+    def has_time(self, name: str) -> bool:
+        return self._used_s.get(name, 0.0) < TURN_S
+
     def try_go(self, name: str, go_on: Callable[[], None]) -> bool:
         """Whether the caller has time left. If not, go_on is called when it has."""
-        if self._used_s.get(name, 0.0) < TURN_S:
+        if self.has_time(name):
             return True
         self._lines.setdefault(name, {})[go_on] = None
         return False
@@ -37,7 +40,7 @@ class Turns:
         if self._used_s:
             self._loop.call_soon(self._next_turn)
         for name, line in list(self._lines.items()):
-            while line and self._used_s.get(name, 0.0) < TURN_S:
+            while line and self.has_time(name):
                 del line[go_on := next(iter(line))]
                 go_on()
             if not line:

@@ -72,7 +72,7 @@ async def shown(call: Call, view: Callable[[units.Record, Units], units.View], r
     try:
         return (await units.views_of(call.client, view, [record]))[0]
     except ClientError as error:
-        if call.request.method == "GET":
+        if call.request.method in ("GET", "HEAD"):
             raise
         raise _unread(error.args[0]) from error
 

@@ -14,13 +14,13 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.client.lanes import GatheringLane
 from raftpay.client.live import Clusters, standing_of
-from raftpay.errors import Rejected
-from raftpay.gateway.door import FailedLogins
 from raftpay.gateway.limits import Limits
+from raftpay.gateway.logins import Logins
 from raftpay.gateway.problems import ProblemError, problem
 from raftpay.gateway.routes import LINEAGE
 
-_LOGINS_AT_ONCE: Final = 4
+# So that made-up lineages cannot push out the clients of other tokens.
+_OF_ONE_TOKEN_MAX: Final = 4
 
 
 def restored(known: int) -> ProblemError:
@@ -64,8 +64,9 @@ class Clients:
         self._closing: set[asyncio.Task[None]] = set()
         # A new client must find the nodes, even if all that the gateway began with have been replaced.
         self._clusters = Clusters()
-        self._failed = FailedLogins(limits)
-        self._logins = asyncio.Semaphore(_LOGINS_AT_ONCE)
+        self.logins: Final = Logins(limits, self._try_token)
+        if nodes_ca is None:
+            self.logins.accepted.add("")
 
     def try_get(self, token: str, lineage: int | None) -> AsyncClient | None:
         """The client that `reader` or `writer` has returned before, if it is still there."""
@@ -74,11 +75,12 @@ class Clients:
             self._clients.move_to_end((token, lineage))
         return client
 
-    async def reader(self, token: str, *, source: str) -> AsyncClient:
-        """source: the caller's address. Raises ProblemError or ClientError, as does `writer`."""
-        return self.try_get(token, None) or await self._log_in(token, source)
+    def reader(self, token: str) -> AsyncClient:
+        """token: one that `logins` has accepted."""
+        return self.try_get(token, None) or self._keep(token, None, self._new(token, None))
 
     async def writer(self, token: str, lineage: int, *, reader: AsyncClient) -> AsyncClient:
+        """Raises ProblemError or ClientError."""
         if client := self.try_get(token, lineage):
             return client
         # The nodes would refuse as well. This spares them a connection for each number that a caller makes up.
@@ -89,6 +91,7 @@ class Clients:
 
     def forget(self, token: str) -> None:
         """The nodes no longer accept it."""
+        self.logins.accepted.discard(token)
         for key in [key for key in self._clients if key[0] == token]:
             self._drop(self._clients.pop(key))
 
@@ -114,30 +117,17 @@ class Clients:
         self._closing.add(task := asyncio.create_task(client.close()))
         task.add_done_callback(self._closing.discard)
 
-    async def _log_in(self, token: str, source: str) -> AsyncClient:
-        if self._nodes_ca is None:
-            return self._keep(token, None, self._new(token, None))
-        self._failed.check(source)
-        try:
-            async with asyncio.timeout(2 * self._limits.deadline_s), self._logins:
-                # Either may have changed while this one waited for its turn.
-                self._failed.check(source)
-                return self.try_get(token, None) or await self._try_token(token, source)
-        except TimeoutError:
-            raise problem("unavailable", "the nodes did not judge the token in time. Send the request again") from None
-
-    async def _try_token(self, token: str, source: str) -> AsyncClient:
+    async def _try_token(self, token: str) -> None:
         client = self._new(token, None)
         try:
             await client.status()
-        except BaseException as error:
+        except BaseException:
             await client.close()
-            if isinstance(error, Rejected):
-                self._failed.add(source)
             raise
-        if other := self.try_get(token, None):
+        if self.try_get(token, None):
             self._drop(client)
-        return other or self._keep(token, None, client)
+        else:
+            self._keep(token, None, client)
 
     def _new(self, token: str, lineage: int | None) -> AsyncClient:
         client = AsyncClient(
@@ -153,6 +143,9 @@ class Clients:
 
     def _keep(self, token: str, lineage: int | None, client: AsyncClient) -> AsyncClient:
         self._clients[token, lineage] = client
-        if len(self._clients) > self._limits.clients_max:
+        own = [key for key in self._clients if key[0] == token]
+        if len(own) > _OF_ONE_TOKEN_MAX:
+            self._drop(self._clients.pop(own[0]))
+        elif len(self._clients) > self._limits.clients_max:
             self._drop(self._clients.popitem(last=False)[1])
         return client

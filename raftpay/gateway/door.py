@@ -6,20 +6,16 @@ adds no token by itself.
 """
 
 import re
-import time
-from collections import OrderedDict
 from functools import lru_cache
 from typing import Final
 
 from aiohttp import web
 
 from raftpay.addresses import is_loopback
-from raftpay.gateway.limits import Limits
 from raftpay.gateway.problems import problem
 
 _BEARER: Final = re.compile(r"(?i:bearer) +([!-~]{1,256})")
 _HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([0-9a-z.]+))(?::[0-9]{1,5})?")
-_SOURCES_MAX: Final = 10_000
 
 
 def token_of(request: web.BaseRequest) -> str:
@@ -49,26 +45,3 @@ def check_local(request: web.BaseRequest) -> None:
     is_embedded = request.headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
     if is_foreign or (is_embedded and request.headers.get("Sec-Fetch-Mode") != "navigate"):
         raise problem("foreign_page", "a page of another origin may not use this gateway: call it from your server")
-
-
-class FailedLogins:
-    """Counts wrong tokens by the address that they came from, because each costs a node a TLS handshake."""
-
-    def __init__(self, limits: Limits) -> None:
-        self._limits = limits
-        # When each source's period ends, and its failures in it.
-        self._counts: OrderedDict[str, tuple[float, int]] = OrderedDict()
-
-    def check(self, source: str) -> None:
-        ends_at, count = self._counts.get(source, (0.0, 0))
-        left_s = int(ends_at - time.monotonic() + 1)
-        if count >= self._limits.failed_logins_max and left_s > 0:
-            detail = f"{count} wrong tokens came from {source}, so new ones are not tried for {left_s} s"
-            raise problem("failed_logins", detail, headers={"Retry-After": str(left_s)})
-
-    def add(self, source: str) -> None:
-        now = time.monotonic()
-        ends_at, count = self._counts.pop(source, (0.0, 0))
-        self._counts[source] = (ends_at, count + 1) if now < ends_at else (now + self._limits.failed_logins_s, 1)
-        if len(self._counts) > _SOURCES_MAX:
-            self._counts.popitem(last=False)

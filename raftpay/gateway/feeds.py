@@ -139,12 +139,12 @@ class Feeds:
 
     def __init__(self) -> None:
         self._feeds: dict[AsyncClient, _Feed] = {}
-        self._is_ended = False
+        self.is_ended = False
         self.encoder: Final = Encoder()
 
     async def follow(self, client: AsyncClient, after: str) -> AsyncGenerator[Events]:
         """The events after a cursor or "start"; at the end none, every few seconds. Raises ClientError."""
-        while not self._is_ended:
+        while not self.is_ended:
             feed = self._feed(client)
             events = await feed.read(after)
             yield events
@@ -160,7 +160,7 @@ class Feeds:
         return feed
 
     def end(self) -> None:
-        self._is_ended = True
+        self.is_ended = True
         for feed in self._feeds.values():
             feed.tail.cancel()
 

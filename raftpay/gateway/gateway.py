@@ -1,13 +1,13 @@
 """Takes a request through the door to its route, and turns every ending into a reply. server.py calls it."""
 
+import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
-from urllib.parse import unquote
 
 import msgspec
 from aiohttp import web
@@ -17,6 +17,7 @@ from raftpay.client.live import standing_of
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
 from raftpay.gateway import door, reading
 from raftpay.gateway.api import ROUTES
+from raftpay.gateway.api.changes import try_keep_reader
 from raftpay.gateway.asked import Asked
 from raftpay.gateway.clients import Admission, Clients, restored
 from raftpay.gateway.doctors import Doctors
@@ -24,10 +25,14 @@ from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.foreseen import Foreseen
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
-from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem, problem_of
-from raftpay.gateway.replies import reply_with
-from raftpay.gateway.routes import HEADERS, LINEAGE, Call, Route
+from raftpay.gateway.paths import Paths, path_of
+from raftpay.gateway.problems import ProblemError, problem, problem_of
+from raftpay.gateway.proxies import ExposureWarning, Network, source_of
+from raftpay.gateway.replies import SHORT_BYTES, reply_of, reply_to_other, reply_with
+from raftpay.gateway.routes import HEADERS, LINEAGE, Call, HeadAnswered, Route
+from raftpay.gateway.sharing import Connections, FairTime
 from raftpay.gateway.site import Site
+from raftpay.service.shares import Shares
 
 _log: Final = logging.getLogger("raftpay.gateway")
 _encode: Final = msgspec.json.Encoder().encode
@@ -40,12 +45,15 @@ class Options:
     """addresses: of the nodes' client ports. nodes_ca: their CA; None for a cluster without TLS.
 
     lineage: the one that writes are for, unless their callers name another or `raftpay admit` has.
+    prefix: the path before /v1 at a proxy. trusted_proxies: whose X-Forwarded-For counts.
     """
 
     addresses: Sequence[str]
     nodes_ca: Path | None = None
     lineage: int = 0
     limits: Limits = field(default_factory=Limits)
+    prefix: str = ""
+    trusted_proxies: Sequence[Network] = ()
 
 
 class Gateway:
@@ -58,71 +66,126 @@ class Gateway:
         self.options: Final = options
         self._clients = Clients(options.addresses, options.nodes_ca, options.limits)
         self._feeds, self._doctors, self._foreseen = Feeds(), Doctors(), Foreseen()
-        self._site = Site(has_tokens=options.nodes_ca is not None, more_paths=[route.path for route in more_routes])
-        self._routes: dict[str, dict[str, Route]] = {}
-        for route in (*ROUTES, *more_routes):
-            self._routes.setdefault(route.path, {})[route.method] = route
-        self._held_bytes = 0
-        self._admission = Admission(options.lineage)
+        self.has_tokens: Final = options.nodes_ca is not None
+        more_paths = [route.path for route in more_routes]
+        self._site = Site(has_tokens=self.has_tokens, more_paths=more_paths, prefix=options.prefix)
+        self._paths = Paths((*ROUTES, *more_routes))
+        # By token. Until that is accepted, a request counts for its address.
+        self._requests, self._body_bytes, self._unread_bytes = Shares(), Shares(), Shares()
+        self.connections: Final = Connections()
+        self._admission, self._exposure = Admission(options.lineage), ExposureWarning()
 
     async def __call__(self, request: web.BaseRequest) -> web.StreamResponse:
-        began_s, code = time.monotonic(), "ok"
+        began_s, code, path = time.monotonic(), "ok", path_of(request.raw_path, self.options.prefix)
         try:
-            return await self._answer(request)
-        except ProblemError as error:
-            code = error.problem.code
-            return _reply_of(error)
-        except Exception:  # noqa: BLE001 - the end of this request's task
-            _log.exception("%s %s failed", request.method, request.raw_path[:200])
-            code = "internal"
-            return _reply_of(problem(code, "a fault of the gateway, which its log describes"))
+            reply = await self._answer(request, path)
+        except Exception as error:  # noqa: BLE001 - the end of this request's task
+            found = error if isinstance(error, ProblemError) else _fault(request)
+            code = found.problem.code
+            reply = try_keep_reader(request, path, found.problem) or reply_of(found)
+            del found  # Its traceback would keep this frame, and the body.
         finally:
-            self._counts.add(request.method, request.raw_path, code, time.monotonic() - began_s)
+            self._counts.add(request.method, path, code, time.monotonic() - began_s)
+        if self._feeds.is_ended:
+            reply.force_close()
+        return reply
+
+    @property
+    def is_busy(self) -> bool:
+        return self._requests.total > 0
 
     def end_streams(self) -> None:
+        """Also ends long polls, and each connection after its next reply."""
         self._feeds.end()
 
     async def close(self) -> None:
         await self._feeds.close()
         await self._clients.close()
 
-    async def _answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        clients, has_tokens = self._clients, self.options.nodes_ca is not None
+    @cached_property
+    def _time(self) -> FairTime:
+        return FairTime()
+
+    async def _answer(self, request: web.BaseRequest, path: str) -> web.StreamResponse:
+        method, has_tokens = request.method, self.has_tokens
         if not has_tokens:
+            self._exposure.look_at(request)
             door.check_local(request)
-        path, _, query = request.raw_path.partition("?")
         if not path.startswith("/v1/"):
-            if path == "/metrics" and request.method == "GET":
+            if path == "/metrics" and method in ("GET", "HEAD"):
                 return await self._metrics(request, door.token_of(request) if has_tokens else "")
-            return self._site.reply(request.method, path)
-        route, id_ = self._find(request.method, path)
+            return self._site.reply(method, path)
+        methods, id_ = self._paths.find(method, path)
+        if (route := methods.get(method)) is None:
+            return reply_to_other(method, methods)
         token = door.token_of(request) if has_tokens else ""
         is_write = route.method != "GET" and route.writes_ledger
         lineage = reading.lineage_of(request, self._admission.lineage) if is_write else None
         try:
             # Before the body is read, so that strangers cannot fill the memory.
-            client = clients.try_get(token, lineage) or await clients.reader(token, source=request.remote or "")
-            id_ = id_ and reading.check_path_id(id_, route.method)
-            call = Call(request, id_, client, self._feeds, self._doctors, self._foreseen)
-            length = self._reserve(request, route) if "body" in route.types else 0
-            clients.hold(client)
+            if token not in self._clients.logins.accepted:
+                await self._log_in(request, token)
+            if has_tokens and request.transport is not None:
+                self.connections.assign(request.transport, token)
+            self._count_request(token)
             try:
-                given = await self._read(request, route, length, has_query=bool(query))
-                handle = partial(route.handler, call, **given)
-                reply = await (handle() if lineage is None else self._write(call, handle, token, lineage))
+                work = self._serve(request, route, id_, token, lineage=lineage)
+                return await (self._time.run(token, work) if has_tokens else work)
             finally:
-                self._held_bytes -= length
-                clients.release(call.client)
+                self._requests.add(token, -1)
         except ClientError as error:
             raise self._problem_of(error, token, lineage) from error
-        if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
-            return reply
-        return reply_with(request, _encode(reply), call.status, {"Content-Type": route.gives, **call.headers})
+
+    async def _log_in(self, request: web.BaseRequest, token: str) -> None:
+        self._count_request(source := source_of(request, self.options.trusted_proxies))
+        try:
+            await self._clients.logins.check(token, source)
+        finally:
+            self._requests.add(source, -1)
+
+    def _count_request(self, caller: str) -> None:
+        if not self._requests.has_room(caller, 1, self.options.limits.connections_max):
+            raise _busy()
+        self._requests.add(caller, 1)
+
+    async def _serve(
+        self, request: web.BaseRequest, route: Route, id_: str, token: str, *, lineage: int | None
+    ) -> web.StreamResponse:
+        clients, limits = self._clients, self.options.limits
+        client = clients.try_get(token, lineage) or clients.reader(token)
+        id_ = id_ and reading.check_path_id(id_, route.method)
+        if lineage is not None and (roles := client.known.roles) and roles.isdisjoint(route.roles):
+            needed = " or ".join(route.roles)
+            raise problem("role", f"{token.partition('.')[0]} may not write this: that requires the role {needed}")
+        if request.headers.get("If-Match", "*") != "*":
+            raise problem(
+                "precondition", "found If-Match, but nothing here has an ETag: leave it out", field="If-Match"
+            )
+        call = Call(request, id_, client, self._feeds, self._doctors, self._foreseen, limits, self._unread_bytes, token)
+        length = self._reserve(call, route) if "body" in route.types else 0
+        clients.hold(client)
+        try:
+            given = await self._read(request, route, length, has_query="?" in request.raw_path)
+            handle = partial(route.handler, call, **given)
+            reply = await (handle() if lineage is None else self._write(call, handle, token, lineage))
+            if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
+                return reply
+            reply = reply if isinstance(reply, bytes) else _encode(reply)
+            if len(reply) > SHORT_BYTES:
+                return await _send_long(call, route, reply)
+            return reply_with(request, reply, call.status, {"Content-Type": route.gives, **call.headers})
+        except HeadAnswered:
+            return call.stream
+        finally:
+            self._body_bytes.add(token, -length)
+            clients.release(call.client)
 
     async def _metrics(self, request: web.BaseRequest, token: str) -> web.Response:
         """This port may be public, so the counts take a token like /v1/activity."""
         try:
-            client = await self._clients.reader(token, source=request.remote or "")
+            if token not in self._clients.logins.accepted:
+                await self._log_in(request, token)
+            client = self._clients.reader(token)
             self._clients.hold(client)
             try:
                 is_live = standing_of(await client.status(deadline_s=_SCRAPE_S_MAX)) == "live"
@@ -145,7 +208,7 @@ class Gateway:
             if found.problem.code != "restored" or LINEAGE in call.request.headers:
                 raise
             try:
-                self._hand(call, await self._clients.reader(token, source=call.request.remote or ""))
+                self._hand(call, self._clients.reader(token))
                 if await self._admission.look(call.client) == lineage:
                     raise
                 await self._take_writer(call, token, self._admission.lineage)
@@ -165,28 +228,15 @@ class Gateway:
         self._clients.release(call.client)
         call.client = client
 
-    def _find(self, method: str, path: str) -> tuple[Route, str]:
-        """By the path as it was sent, because an id may contain an encoded slash."""
-        methods, id_ = self._routes.get(path) if "{" not in path else None, ""
-        segments = path.split("/")
-        if methods is None and len(segments) > 3 and segments[3]:
-            id_, segments[3] = unquote(segments[3]) if "%" in path else segments[3], "{id}"
-            methods = self._routes.get("/".join(segments))
-        if methods is None:
-            raise problem("not_found", f"there is no route {path[:200]!r}: see /docs. In an id, write a slash as %2F")
-        if method not in methods:
-            allowed = ", ".join(methods)
-            raise problem("method", f"found {method}, expected {allowed}", headers={"Allow": allowed})
-        return methods[method], id_
-
-    def _reserve(self, request: web.BaseRequest, route: Route) -> int:
+    def _reserve(self, call: Call, route: Route) -> int:
         """Counts the body as held, and returns the most bytes that it can have."""
-        limits = self.options.limits
+        limits, request = call.limits, call.request
         length = reading.length_of(request, route, limits.bulk_bytes_max if route.is_bulk else limits.body_bytes_max)
         # Small requests go on while large ones are turned away.
-        if self._held_bytes + length > limits.held_bytes_max - (limits.bulk_bytes_max if route.is_bulk else 0):
-            raise problem("unavailable", "the gateway is busy with other requests. Send the same request again")
-        self._held_bytes += length
+        bytes_max = limits.held_bytes_max - (limits.bulk_bytes_max if route.is_bulk else 0)
+        if not self._body_bytes.has_room(call.token, length, bytes_max):
+            raise _busy()
+        self._body_bytes.add(call.token, length)
         return length
 
     async def _read(self, request: web.BaseRequest, route: Route, length: int, *, has_query: bool) -> dict[str, object]:
@@ -212,14 +262,19 @@ class Gateway:
         return found
 
 
-def _reply_of(error: ProblemError) -> web.Response:
-    found = error.problem
-    headers = {"Content-Type": PROBLEM_JSON, **HEADERS}
-    if found.retry == "same_id":
-        headers["Retry-After"] = "1"
-    if found.code == "token":
-        headers["WWW-Authenticate"] = "Bearer"
-    reply = web.Response(body=_encode(found), status=found.status, headers={**headers, **error.headers})
-    if found.code in ("slow_request", "limit"):
-        reply.force_close()
-    return reply
+async def _send_long(call: Call, route: Route, body: bytes) -> web.StreamResponse:
+    if route.method == "GET" and not call.has_room:
+        raise problem("unavailable", "too many replies to this token are unread. Read them, then ask again")
+    with contextlib.suppress(ConnectionError):
+        await call.begin(route.gives, len(body))
+        await call.write(body)
+    return call.stream
+
+
+def _busy() -> ProblemError:
+    return problem("unavailable", "the gateway is busy with other requests. Send the same request again")
+
+
+def _fault(request: web.BaseRequest) -> ProblemError:
+    _log.exception("%s %s failed", request.method, request.raw_path[:200])
+    return problem("internal", "a fault of the gateway, which its log describes")

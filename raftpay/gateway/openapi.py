@@ -37,7 +37,7 @@ _KEY: Final = "The id of what is created, such as a UUID. Send the same one with
 _LEDGER_CODES: Final = {409: "a refusal that spends the id", 422: "a refusal of what can never succeed"}
 
 
-def document(routes: Sequence[Route], *, has_tokens: bool) -> Json:
+def document(routes: Sequence[Route], *, has_tokens: bool, prefix: str = "") -> Json:
     routes = [route for route in routes if route.is_described]
     kinds = [
         Id,
@@ -55,6 +55,8 @@ def document(routes: Sequence[Route], *, has_tokens: bool) -> Json:
     whole = {
         "openapi": "3.1.0",
         "info": {"title": "raftpay", "version": raftpay.__version__, "description": _ABOUT},
+        # Relative to this document, so it also holds behind a proxy that removes a prefix.
+        "servers": [{"url": prefix or "."}],
         "paths": paths,
         "security": [{"token": []}] if has_tokens else [],
         "components": {

@@ -63,6 +63,7 @@ KINDS: Final[dict[str, tuple[int, Happened, Retry]]] = {
     "slow_request": (408, "not_this_time", "same_id"),
     "restored": (409, "not_this_time", "never"),
     "cursor": (410, "not_this_time", "never"),
+    "precondition": (412, "not_this_time", "never"),
     "limit": (413, "not_this_time", "never"),
     "media_type": (415, "not_this_time", "never"),
     "field": (422, "not_this_time", "never"),

@@ -1,23 +1,48 @@
-"""The reply to a request that has succeeded."""
+"""The replies to requests, with their headers."""
 
 import time
+from collections.abc import Iterable
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
 from typing import Final
 
+import msgspec
 from aiohttp import HttpVersion11, web
 
+from raftpay.gateway.problems import PROBLEM_JSON, ProblemError, problem
 from raftpay.gateway.routes import HEADERS
 
-_SHORT_BYTES: Final = 4096
+# What a socket commonly takes at once. A longer reply counts as held until its reader has it.
+SHORT_BYTES: Final = 16 * 1024
 
 
 def reply_with(request: web.BaseRequest, body: bytes, status: int, headers: dict[str, str]) -> web.StreamResponse:
-    """headers: besides those of every reply. They contain no text of a caller."""
-    if len(body) <= _SHORT_BYTES and request.keep_alive and request.version == HttpVersion11:
+    """body: short. headers: besides those of every reply. They contain no text of a caller."""
+    if request.keep_alive and request.version == HttpVersion11 and request.method != "HEAD":
         return _ShortReply(b"%b%d\r\n\r\n%b" % (_head(int(time.time()), status, *headers.items()), len(body), body))
     return web.Response(body=body, status=status, headers={**HEADERS, **headers})
+
+
+def reply_of(error: ProblemError) -> web.Response:
+    found = error.problem
+    headers = {"Content-Type": PROBLEM_JSON, **HEADERS}
+    if found.retry == "same_id":
+        headers["Retry-After"] = "1"
+    if found.code == "token":
+        headers["WWW-Authenticate"] = "Bearer"
+    reply = web.Response(body=msgspec.json.encode(found), status=found.status, headers={**headers, **error.headers})
+    if found.code in ("slow_request", "limit"):
+        reply.force_close()
+    return reply
+
+
+def reply_to_other(method: str, methods: Iterable[str]) -> web.Response:
+    """To a method that is not among a path's own. Raises ProblemError unless it is OPTIONS, which probes use."""
+    allowed = ", ".join([*methods, "OPTIONS"])
+    if method != "OPTIONS":
+        raise problem("method", f"found {method}, expected {allowed}", headers={"Allow": allowed})
+    return web.Response(headers={"Allow": allowed, **HEADERS})
 
 
 @lru_cache(maxsize=64)
@@ -35,6 +60,10 @@ class _ShortReply(web.StreamResponse):
     def __init__(self, whole: bytes) -> None:
         super().__init__()
         self._whole = whole
+
+    def force_close(self) -> None:
+        self.keep_alive = False
+        self._whole = self._whole.replace(b"\r\n", b"\r\nConnection: close\r\n", 1)
 
     async def prepare(self, request: web.BaseRequest) -> None:
         transport = request.transport

@@ -18,6 +18,8 @@ from raftpay.client import AsyncClient
 from raftpay.gateway.doctors import Doctors
 from raftpay.gateway.feeds import Feeds
 from raftpay.gateway.foreseen import Foreseen
+from raftpay.gateway.limits import Limits
+from raftpay.service.shares import Shares
 
 JSON: Final = "application/json"
 XML: Final = "application/xml"
@@ -31,11 +33,16 @@ _WRITE_S_MAX: Final = 60.0
 Handler = Callable[..., Awaitable[object]]
 
 
+class HeadAnswered(Exception):
+    """Ends the handler of a HEAD request, once its reply has begun."""
+
+
 class Call(msgspec.Struct):
     """One request that has passed the door.
 
     id: from the path. client: for a GET one that reads, otherwise one whose writes the nodes refuse after a loss.
-    status, headers: of the reply, if the handler returns a struct.
+    unread: the bytes of replies that their readers have not taken yet, by token.
+    status, headers: of the reply, if the handler returns a struct or bytes.
     """
 
     request: web.BaseRequest
@@ -44,6 +51,9 @@ class Call(msgspec.Struct):
     feeds: Feeds
     doctors: Doctors
     foreseen: Foreseen
+    limits: Limits
+    unread: Shares
+    token: str
     status: int = 200
     headers: dict[str, str] = {}
     _stream: web.StreamResponse | None = None
@@ -54,20 +64,33 @@ class Call(msgspec.Struct):
         assert self._stream is not None
         return self._stream
 
-    async def begin(self, media_type: str) -> None:
-        """Starts a reply that is sent in pieces."""
+    async def begin(self, media_type: str, length: int | None = None) -> None:
+        """Starts a reply that is long, or is sent in pieces. Raises HeadAnswered or ConnectionError."""
         # Otherwise nginx holds the pieces back.
-        self._stream = web.StreamResponse(headers={"Content-Type": media_type, "X-Accel-Buffering": "no", **HEADERS})
+        framing = {"X-Accel-Buffering": "no"} if length is None else {"Content-Length": str(length)}
+        headers = {"Content-Type": media_type, **framing, **HEADERS, **self.headers}
+        self._stream = web.StreamResponse(status=self.status, headers=headers)
         await self.stream.prepare(self.request)
+        if self.request.method == "HEAD":
+            raise HeadAnswered
+
+    @property
+    def has_room(self) -> bool:
+        """False if this token has left its share of replies unread."""
+        return self.unread.has_room(self.token, 0, self.limits.held_bytes_max)
 
     async def write(self, piece: bytes) -> None:
         """Raises ConnectionError if the reader has gone, or has stopped reading."""
+        patience_s = _WRITE_S_MAX if self.has_room else 0
+        self.unread.add(self.token, len(piece))
         try:
-            async with asyncio.timeout(_WRITE_S_MAX):
+            async with asyncio.timeout(patience_s):
                 await self.stream.write(piece)
         except TimeoutError:
             self.abort()
             raise ConnectionError("the reader takes nothing") from None
+        finally:
+            self.unread.add(self.token, -len(piece))
 
     def abort(self) -> None:
         """Ends a reply so that its reader cannot take it for complete."""
@@ -81,6 +104,7 @@ class Route:
 
     other_replies: what further statuses with the reply of 200 mean.
     writes_ledger: False for a POST that needs no lineage, and so no node that answers.
+    roles: a write needs one of them. The nodes decide; this only spares the gateway the body.
     """
 
     method: str
@@ -92,6 +116,7 @@ class Route:
     creates: bool = False
     is_described: bool = True
     writes_ledger: bool = True
+    roles: tuple[str, ...] = ("payer",)
     other_replies: dict[int, str] = field(default_factory=dict)
     # Any: type expressions.
     types: dict[str, Any] = field(default_factory=dict)

@@ -11,10 +11,11 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from aiohttp import web
 
@@ -22,6 +23,8 @@ from raftpay.addresses import is_loopback
 from raftpay.errors import ConfigError
 from raftpay.gateway.gateway import Gateway, Options
 from raftpay.gateway.metrics import RequestCounts
+from raftpay.gateway.problems import problem
+from raftpay.gateway.replies import reply_of
 from raftpay.log import BackgroundHandler, log_through
 from raftpay.wire.file_limit import allow_files
 from raftpay.wire.loops import new_loop
@@ -34,6 +37,8 @@ _HANDSHAKE_S_MAX: Final = 5.0
 _BACKLOG: Final = 2048
 # For the rest of a refused body, so that its sender gets to read the refusal.
 _LINGER_S: Final = 2.0
+# At a stop, for requests that are on their way on open connections.
+_LAST_CALL_S: Final = 0.2
 _RESTART_PAUSE_S: Final = 1.0
 _STOPS: Final = (signal.SIGINT, signal.SIGTERM)
 
@@ -58,6 +63,13 @@ def tls_context(certificate: Path, key: Path) -> ssl.SSLContext:
             "unencrypted key, in PEM"
         ) from error
     return context
+
+
+def reload_tls(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
+    """New connections get these. Raises ConfigError, and then changes nothing, unlike `load_cert_chain`."""
+    renewed = tls_context(certificate, key)
+    # OpenSSL calls it in every handshake, also without a server name.
+    context.sni_callback = lambda connection, _name, _context: setattr(connection, "context", renewed)
 
 
 def listen(host: str, port: int, options: Options, *, has_https: bool) -> socket.socket:
@@ -86,6 +98,45 @@ class _Refusal(asyncio.Protocol):
         transport.close()
 
 
+class _Connection(web.RequestHandler):
+    def __init__(self, http: web.Server, gateway: Gateway, connections_max: int) -> None:
+        super().__init__(
+            http,
+            loop=asyncio.get_running_loop(),
+            access_log=None,  # type: ignore[arg-type]  # as aiohttp documents it
+            logger=_quiet,
+            keepalive_timeout=gateway.options.limits.idle_s_max,
+            lingering_time=_LINGER_S,
+            auto_decompress=False,
+        )
+        self._all, self._connections_max = gateway.connections, connections_max
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        if len(self._all) >= self._connections_max:
+            self._all.make_room()
+        # A cast, because uvloop's transports do not inherit from asyncio's.
+        self._counted = cast(asyncio.Transport, transport)
+        self._all.assign(self._counted)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._all.forget(self._counted)
+        super().connection_lost(exc)
+
+    def handle_error(
+        self, request: web.BaseRequest, status: int = 500, exc: BaseException | None = None, message: str | None = None
+    ) -> web.StreamResponse:
+        """What aiohttp's parser refuses is a problem like any other."""
+        if status != 400:
+            return super().handle_error(request, status, exc, message)
+        error = problem("malformed", "expected valid HTTP/1.1, with at most 8,190 bytes in the URL and in each header")
+        # A proxy may have added the header, and not to an earlier attempt.
+        error.problem.happened = "not_this_time"
+        reply = reply_of(error)
+        reply.force_close()
+        return reply
+
+
 @contextlib.asynccontextmanager
 async def serving(
     gateway: Gateway, listener: socket.socket, tls: ssl.SSLContext | None = None, *, grace_s: float
@@ -94,16 +145,15 @@ async def serving(
     limits = gateway.options.limits
     # The rest is for the connections to the nodes.
     connections_max = min(limits.connections_max, allow_files() // 2)
-    http = web.Server(
-        gateway,
-        access_log=None,
-        logger=_quiet,
-        keepalive_timeout=limits.idle_s_max,
-        lingering_time=_LINGER_S,
-        auto_decompress=False,
-    )
-    server = await asyncio.get_running_loop().create_server(
-        lambda: http() if len(http.connections) < connections_max else _Refusal(),
+    http, loop = web.Server(gateway), asyncio.get_running_loop()
+
+    def connect() -> asyncio.BaseProtocol:
+        """Without tokens there is only one caller, so nobody to make room for."""
+        has_room = gateway.has_tokens or len(gateway.connections) < connections_max
+        return _Connection(http, gateway, connections_max) if has_room else _Refusal()
+
+    server = await loop.create_server(
+        connect,
         sock=listener,
         backlog=_BACKLOG,
         ssl=tls,
@@ -113,33 +163,61 @@ async def serving(
         yield
     finally:
         server.close()
-        http.pre_shutdown()
         gateway.end_streams()
-        await http.shutdown(grace_s)
+        # Before aiohttp's own shutdown, which reads no more input, not even the rest of a body.
+        began_s = loop.time()
+        while http.connections and loop.time() - began_s < (grace_s if gateway.is_busy else _LAST_CALL_S):  # noqa: ASYNC110 - aiohttp has no event
+            await asyncio.sleep(0.01)
+        http.pre_shutdown()
+        await http.shutdown(_LAST_CALL_S)
         await gateway.close()
 
 
-def serve(options: Options, listener: socket.socket, tls: ssl.SSLContext | None, *, workers: int) -> None:
-    """Serves until SIGINT or SIGTERM. A worker that dies is replaced; none outlives this process."""
-    counts = RequestCounts(workers)
+def serve(
+    options: Options,
+    listener: socket.socket,
+    tls: ssl.SSLContext | None,
+    *,
+    workers: int,
+    reload: Callable[[], None] | None = None,
+) -> None:
+    """Serves until SIGINT or SIGTERM. A worker that dies is replaced; none outlives this process.
+
+    reload: called on SIGHUP in every process. May raise ConfigError.
+    """
+    counts, limits = RequestCounts(workers), options.limits
+    # More workers must not bring the nodes more wrong tokens.
+    options = replace(options, limits=replace(limits, failed_login_pause_s=limits.failed_login_pause_s * workers))
     if workers == 1:
-        _work(options, listener, tls, None, counts)
+        _work(Gateway(options, counts=counts), listener, tls, None, reload)
         return
     # Workers stop when it is closed, which also happens if this process is killed.
     lifeline, held = os.pipe()
 
     def work(number: int) -> None:
+        running.clear()
         os.close(held)
         counts.worker = number
-        _work(options, listener, tls, lifeline, counts)
+        _work(Gateway(options, counts=counts), listener, tls, lifeline, reload)
+
+    def hang_up(*_: object) -> None:
+        # For the workers that start later. Those that run log what is wrong.
+        with contextlib.suppress(ConfigError):
+            if reload is not None:
+                reload()
+        for pid in [worker.pid for worker in running if worker.pid]:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGHUP)
 
     running: dict[BaseProcess, int] = {}
+    signal.signal(signal.SIGHUP, hang_up)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         _keep_running(running, work, workers)
     except KeyboardInterrupt:
         listener.close()
     finally:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
         os.close(held)
         for worker in running:
             worker.join()
@@ -158,16 +236,33 @@ def _keep_running(running: dict[BaseProcess, int], work: Callable[[int], None], 
             del running[dead]
 
 
+def _reload(reload: Callable[[], None] | None) -> None:
+    if reload is None:
+        _log.info("SIGHUP ignored: it reloads --tls-cert and --tls-key, and there are none")
+        return
+    try:
+        reload()
+    except ConfigError as error:
+        _log.error("the old certificate stays in use: %s", error)
+    else:
+        _log.info("certificate reloaded")
+
+
 def _work(
-    options: Options, listener: socket.socket, tls: ssl.SSLContext | None, lifeline: int | None, counts: RequestCounts
+    gateway: Gateway,
+    listener: socket.socket,
+    tls: ssl.SSLContext | None,
+    lifeline: int | None,
+    reload: Callable[[], None] | None,
 ) -> None:
     async def work() -> None:
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
         for number in _STOPS:
             loop.add_signal_handler(number, stop.set)
+        loop.add_signal_handler(signal.SIGHUP, _reload, reload)
         if lifeline is not None:
             loop.add_reader(lifeline, stop.set)
-        async with serving(Gateway(options, counts=counts), listener, tls, grace_s=options.limits.deadline_s + 1):
+        async with serving(gateway, listener, tls, grace_s=2 * gateway.options.limits.deadline_s + 2):
             await stop.wait()
             if lifeline is not None:
                 loop.remove_reader(lifeline)
@@ -179,4 +274,5 @@ def _work(
     gc.set_threshold(20_000, 20, 20)
     with asyncio.Runner(loop_factory=new_loop) as runner:
         runner.run(work())
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     handler.wait_written()

@@ -10,6 +10,7 @@ from aiohttp import web
 from raftpay.gateway.api import ROUTES
 from raftpay.gateway.openapi import document
 from raftpay.gateway.problems import problem
+from raftpay.gateway.replies import reply_to_other
 from raftpay.gateway.routes import HEADERS, JSON
 
 _TYPES: Final = {
@@ -24,22 +25,26 @@ _POLICY: Final = "default-src 'self'; base-uri 'none'; form-action 'none'; frame
 
 
 class Site:
-    def __init__(self, *, has_tokens: bool, more_paths: list[str]) -> None:
+    def __init__(self, *, has_tokens: bool, more_paths: list[str], prefix: str) -> None:
+        self._prefix = prefix
         self._files = {
             _PAGES.get(file.name, f"/{file.name}"): (_TYPES[suffix], file.read_bytes())
             for file in (resources.files(__package__) / "pages").iterdir()
             if (suffix := PurePath(file.name).suffix) in _TYPES
         }
-        self._files["/openapi.json"] = JSON, msgspec.json.encode(document(ROUTES, has_tokens=has_tokens))
+        self._files["/openapi.json"] = JSON, msgspec.json.encode(document(ROUTES, has_tokens=has_tokens, prefix=prefix))
         # For the dashboard, which would otherwise learn both from failed requests.
         self._files["/gateway.json"] = JSON, msgspec.json.encode({"has_tokens": has_tokens, "more_paths": more_paths})
         self._files["/healthz"] = "text/plain", b"ok\n"
 
     def reply(self, method: str, path: str) -> web.Response:
-        if path not in self._files:
+        if not path:
+            # The pages link to each other by relative paths.
+            return web.Response(status=308, headers={"Location": f"{self._prefix}/", **HEADERS})
+        if path not in self._files and (method, path) not in (("OPTIONS", "*"), ("OPTIONS", "/metrics")):
             raise problem("not_found", f"there is no page {path[:200]!r}. The API is under /v1: see /docs")
         if method not in ("GET", "HEAD"):
-            raise problem("method", f"found {method}, expected GET", headers={"Allow": "GET, HEAD"})
+            return reply_to_other(method, ("GET", "HEAD"))
         media_type, content = self._files[path]
         return web.Response(
             body=content, headers={"Content-Type": media_type, "Content-Security-Policy": _POLICY, **HEADERS}

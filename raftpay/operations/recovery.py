@@ -56,6 +56,7 @@ class Welcome(EpochInfo, frozen=True):
     """The reply to a greeting: the fields of EpochInfo, and what a client needs to find the live ledger.
 
     standing, founding_id, members_index: as in NodeStatus. members: their client addresses.
+    roles: those whose operations the caller may call.
     ancestors: the bootstrap ids of the clusters that its ledger comes from. An older release sends none of these.
     """
 
@@ -64,6 +65,7 @@ class Welcome(EpochInfo, frozen=True):
     ancestors: tuple[int, ...] = ()
     members_index: int = 0
     members: tuple[str, ...] = ()
+    roles: tuple[str, ...] = ()
 
 
 class Predecessor(Struct, frozen=True, kw_only=True):

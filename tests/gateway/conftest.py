@@ -3,6 +3,7 @@ import itertools
 import pytest
 
 from bench.cluster import loaded_cluster
+from raftpay import Client
 from raftpay.gateway.gateway import Options
 from tests.conftest import QUICK
 from tests.gateway.web import in_thread
@@ -30,3 +31,9 @@ def secure_cluster(tmp_path_factory):
     with loaded_cluster(tmp_path_factory.mktemp("secure") / "data", settings=f"{QUICK}[tls]\n", accounts=2) as cluster:
         yield cluster
         cluster.kill_all()
+
+
+@pytest.fixture
+def admin(secure_cluster):
+    with Client(secure_cluster.addresses, certificate=secure_cluster.config.certificate) as client:
+        yield client

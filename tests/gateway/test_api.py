@@ -120,7 +120,7 @@ def test_what_is_missing_or_mistyped_is_named(web, accounts):
     assert web("GET", "/v1/transfers?cursor=nonsense").verdict[:2] == (422, "field")
     assert web("GET", "/v1/transfers?id=a&reference=b").verdict[:2] == (422, "field")
     assert web("POST", "/v1/holds/h/post", {})["field"] == "Idempotency-Key"
-    assert web("DELETE", "/v1/transfers/t1").headers["Allow"] == "PUT, GET"
+    assert web("DELETE", "/v1/transfers/t1").headers["Allow"] == "PUT, GET, HEAD, OPTIONS"
     for path in ("/v1/accounts/nobody", "/v1/accounts/nobody/transfers", "/v1/transfers/none", "/v1/x", "/x"):
         assert web("GET", path).verdict[:2] == (404, "not_found")
 

@@ -1,26 +1,19 @@
 """Who gets in, and with how much."""
 
 import contextlib
-import datetime
-import ipaddress
 import socket
-import ssl
 from dataclasses import replace
 from urllib.parse import quote
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 
-from raftpay import Client
 from raftpay.errors import ConfigError
 from raftpay.gateway import server
 from raftpay.gateway.gateway import Options
 from raftpay.gateway.limits import Limits
 from raftpay.local.ports import free_ports
 from raftpay.operations import Role
-from tests.gateway.web import Http, in_process, in_thread
+from tests.gateway.web import Http, certify, in_process, in_thread
 
 EUR = {"currency": "EUR"}
 HEAD = b"PUT /v1/accounts/x HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -108,12 +101,6 @@ def test_other_machines_are_served_only_with_tokens_and_https(tmp_path):
 
 
 @pytest.fixture
-def admin(secure_cluster):
-    with Client(secure_cluster.addresses, certificate=secure_cluster.config.certificate) as client:
-        yield client
-
-
-@pytest.fixture
 def secure(secure_cluster):
     nodes_ca = server.nodes_ca_of(secure_cluster.config.certificate)
     with in_thread(
@@ -180,27 +167,20 @@ def test_a_revoked_token_loses_its_requests_and_its_stream(secure, admin):
     assert [web("GET", path).status for path in ("/v1/accounts", "/v1/cluster")] == [401, 401]
 
 
-def test_wrong_tokens_are_throttled_but_known_ones_go_on(secure, admin):
+def test_wrong_tokens_are_throttled_but_right_ones_go_on(secure, admin):
     known = replace(secure, token=admin.add_access("known", Role.READER))
     known.get("/v1/accounts")
 
     statuses = [replace(secure, token=f"known.guess{n}")("GET", "/v1/accounts").status for n in range(5)]
 
     assert statuses == [401, 401, 401, 429, 429]
+    assert replace(secure, token=admin.add_access("newcomer", Role.READER))("GET", "/v1/accounts").status == 200
     assert known("GET", "/v1/accounts").status == 200
 
 
 def test_https_needs_nothing_of_the_cluster_but_its_ca(secure_cluster, admin, tmp_path):
-    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=gateway")
-    now, hour = datetime.datetime.now(datetime.UTC), datetime.timedelta(hours=1)
-    host = x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))])
-    unsigned = x509.CertificateBuilder(name, name, key.public_key(), 1, now - hour, now + hour)
-    pem, plain = serialization.Encoding.PEM, serialization.NoEncryption()
-    (tmp_path / "crt").write_bytes(unsigned.add_extension(host, False).sign(key, hashes.SHA256()).public_bytes(pem))
-    (tmp_path / "key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
     (tmp_path / "nodes-ca.crt").write_bytes((secure_cluster.config.tls.folder / "nodes-ca.crt").read_bytes())
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(tmp_path / "crt")
+    context = certify(tmp_path)
     (port,), addresses = free_ports(1), [f"--address={address}" for address in secure_cluster.addresses]
     files = ["--certificate", tmp_path / "nodes-ca.crt", "--tls-cert", tmp_path / "crt", "--tls-key", tmp_path / "key"]
 

@@ -1,7 +1,9 @@
 """`raftpay serve` as real processes."""
 
+import contextlib
 import os
 import signal
+import socket
 import time
 from pathlib import Path
 
@@ -9,7 +11,7 @@ import pytest
 
 from raftpay.local.ports import free_ports
 from tests.gateway import kills
-from tests.gateway.web import Http, in_process
+from tests.gateway.web import Http, certify, in_process
 
 
 @pytest.mark.long
@@ -56,3 +58,54 @@ def test_a_dead_worker_is_replaced_and_none_outlives_the_command(ending, code):
 
         assert process.wait(60) == code
         wait_for(lambda: is_refused(web))
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.long)])
+def test_sighup_loads_a_new_certificate_and_keeps_the_old_one_if_it_is_unusable(tmp_path, workers):
+    (port, no_node), log = free_ports(2), tmp_path / "log"
+    options = ["--address", f"127.0.0.1:{no_node}", "--tls-cert", tmp_path / "crt", "--tls-key", tmp_path / "key"]
+    web = Http(f"https://127.0.0.1:{port}", context=certify(tmp_path))
+    old_key = (tmp_path / "key").read_bytes()
+
+    def hang_up_until(said):
+        def has_said():
+            process.send_signal(signal.SIGHUP)
+            time.sleep(0.1)
+            return log.read_text().count(said) >= 2 * workers
+
+        wait_for(has_said)
+
+    with log.open("w") as stderr, in_process(port, "--workers", workers, *options, stderr=stderr) as process:
+        assert web("GET", "/healthz").status == 200
+        web.context = certify(tmp_path)
+        hang_up_until("certificate reloaded")
+        (tmp_path / "key").write_bytes(old_key)
+        hang_up_until("the old certificate stays in use")
+
+        assert {web("GET", "/healthz").status for _ in range(5)} == {200}
+        assert "is replaced" not in log.read_text()
+
+
+@pytest.mark.long
+def test_sigterm_answers_a_request_whose_body_is_late_and_a_long_poll(cluster):
+    (port,), body = free_ports(1), b'{"currency": "EUR"}'
+    web = Http(f"http://127.0.0.1:{port}")
+    with (
+        in_process(port, *(f"--address={address}" for address in cluster.addresses)) as process,
+        contextlib.closing(web.connect()) as poll,
+        socket.create_connection(web.address, timeout=60) as late,
+    ):
+        poll.request("GET", "/v1/changes?after=end&wait=60")
+        late.sendall(
+            b"PUT /v1/accounts/late HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
+            b"Expect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(body)
+        )
+        assert late.recv(100).startswith(b"HTTP/1.1 100")
+
+        process.terminate()
+        assert poll.getresponse().read().startswith(b'{"items":[],"next"')
+        wait_for(lambda: is_refused(web))
+        late.sendall(body)
+
+        assert late.recv(4096).startswith(b"HTTP/1.1 201 Created\r\nConnection: close\r\n")
+        assert process.wait(60) == 0

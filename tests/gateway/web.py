@@ -2,15 +2,22 @@
 
 import asyncio
 import contextlib
+import datetime
 import http.client
+import ipaddress
 import json
 import socket
+import ssl
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from urllib.parse import urlsplit
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from raftpay.gateway import server
 from raftpay.gateway.gateway import Gateway, Options
@@ -61,7 +68,7 @@ class Http:
         if self.token:
             headers["Authorization"] = f"Bearer {self.token}"
         with contextlib.closing(self.connect()) as connection:
-            connection.request(method, path, body, headers)
+            connection.request(method, urlsplit(self.url).path + path, body, headers)
             reply = connection.getresponse()
             return Reply(reply.status, reply.headers, reply.read())
 
@@ -90,6 +97,7 @@ class Http:
         """Yields an iterator of server-sent events, each a dict of its fields."""
         headers = {name.replace("_", "-"): value for name, value in headers.items()}
         with contextlib.closing(self.connect()) as connection:
+            path = urlsplit(self.url).path + path
             connection.request("GET", path, headers={"Authorization": f"Bearer {self.token}", **headers})
             with connection.getresponse() as reply:
                 assert (reply.status, reply.headers["Content-Type"]) == (200, "text/event-stream")
@@ -127,18 +135,33 @@ def in_thread(options: Options) -> Iterator[Http]:
         thread.join()
 
 
-def start(port: int, *options: object) -> subprocess.Popen:
+def certify(folder) -> ssl.SSLContext:
+    """Writes a new `crt` and `key` for HTTPS, and returns a context that trusts only them."""
+    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=gateway.example.org")
+    now, hour = datetime.datetime.now(datetime.UTC), datetime.timedelta(hours=1)
+    hosts = [x509.IPAddress(ipaddress.ip_address("127.0.0.1")), x509.DNSName("gateway.example.org")]
+    unsigned = x509.CertificateBuilder(name, name, key.public_key(), 1, now - hour, now + hour)
+    signed = unsigned.add_extension(x509.SubjectAlternativeName(hosts), False).sign(key, hashes.SHA256())
+    pem, plain = serialization.Encoding.PEM, serialization.NoEncryption()
+    (folder / "crt").write_bytes(signed.public_bytes(pem))
+    (folder / "key").write_bytes(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, plain))
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(folder / "crt")
+    return context
+
+
+def start(port: int, *options: object, stderr=None) -> subprocess.Popen:
     """`raftpay serve`, once it listens."""
     command = [sys.executable, "-m", "raftpay_cli", "serve", "--listen", f"127.0.0.1:{port}", *map(str, options)]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=stderr, text=True)
     with process.stdout:
         assert f"://127.0.0.1:{port}" in process.stdout.readline()
     return process
 
 
 @contextlib.contextmanager
-def in_process(port: int, *options: object) -> Iterator[subprocess.Popen]:
-    process = start(port, *options)
+def in_process(port: int, *options: object, stderr=None) -> Iterator[subprocess.Popen]:
+    process = start(port, *options, stderr=stderr)
     try:
         yield process
     finally:

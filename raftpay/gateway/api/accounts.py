@@ -77,7 +77,7 @@ async def get_account(call: Call) -> AccountView:
     return await shown(call, AccountView.of, found(await call.client.lookup_accounts([call.id]), "account", call.id))
 
 
-@route("PATCH", "/v1/accounts/{id}")
+@route("PATCH", "/v1/accounts/{id}", roles=("payer", "controller"))
 async def change_account(call: Call, body: AccountChange) -> AccountView:
     """Freeze an account, or change its limit or metadata.
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import AsyncIterator
 from typing import Annotated, Final, cast
 
@@ -13,12 +14,13 @@ from raftpay.app.views import ChangeView
 from raftpay.client.changes import without_internal
 from raftpay.errors import ClientError
 from raftpay.gateway.asked import Asked
-from raftpay.gateway.feeds import Events
+from raftpay.gateway.feeds import PULSE_S, Events
 from raftpay.gateway.fields import Limit
-from raftpay.gateway.problems import problem_of
-from raftpay.gateway.routes import Call, route
+from raftpay.gateway.problems import Problem, problem_of
+from raftpay.gateway.routes import HEADERS, Call, route
 
 _EVENT_STREAM: Final = "text/event-stream"
+_STREAM_PATH: Final = "/v1/changes/stream"
 # Proxies close a connection that is silent for long.
 _SILENCE_S_MAX: Final = 10.0
 
@@ -28,7 +30,7 @@ Internal = Annotated[bool, Meta(description="False leaves out the events that ha
 
 class ChangesAfter(Asked, frozen=True):
     after: After = "start"
-    wait: Annotated[int, Meta(ge=0, le=60, description="If there is no event yet, wait so many seconds for one.")] = 0
+    wait: Annotated[int, Meta(ge=0, le=60, description="If there is no event yet, wait up to so many seconds.")] = 0
     limit: Limit = 100
     internal: Internal = True
 
@@ -49,19 +51,28 @@ async def list_changes(call: Call, query: ChangesAfter) -> Changes:
     """Read the ledger's events in order.
 
     A page never ends inside a transaction, so it may exceed `limit`. The cursor of an event that a restore has lost
-    gives 410, with `rewind_to` and `sequence`.
+    gives 410, with `rewind_to` and `sequence`. A wait may end early, with no items: after 50 s, or as the operator has
+    set it, and when the gateway stops.
     """
-    page = await call.client.changes_page(query.after, wait_s=query.wait, limit=query.limit, internal=query.internal)
+    clock = asyncio.get_running_loop().time
+    after, ends_s = query.after, clock() + min(query.wait, call.limits.wait_s_max)
+    while True:
+        wait_s = max(0.0, min(ends_s - clock(), PULSE_S))
+        page = await call.client.changes_page(after, wait_s=wait_s, limit=query.limit, internal=query.internal)
+        if page.items or clock() >= ends_s or call.feeds.is_ended or call.request.transport is None:
+            break
+        after = page.cursor
     bodies = await call.feeds.encoder.encode(call.client, page.items)
     return Changes(cast(list[ChangeView], [*map(msgspec.Raw, bodies)]), page.cursor, page.is_end)
 
 
-@route("GET", "/v1/changes/stream", gives=_EVENT_STREAM)
+@route("GET", _STREAM_PATH, gives=_EVENT_STREAM)
 async def stream_changes(call: Call, query: StreamAfter) -> web.StreamResponse:
     """Follow the ledger's events as server-sent events.
 
     Each `data` is a ChangeView, and each `id` its cursor. `Last-Event-ID` takes precedence over `after`. An error
     ends the stream with an event `problem`: connect again with your last id, or with its `rewind_to` if it has one.
+    With `Accept: text/event-stream`, an outage at the start is such an event too, and not a status.
     """
     after = call.request.headers.get("Last-Event-ID") or query.after
     if after == "end":
@@ -74,6 +85,21 @@ async def stream_changes(call: Call, query: StreamAfter) -> web.StreamResponse:
             await call.begin(_EVENT_STREAM)
             await _send(call, first, pages, internal=query.internal)
     return call.stream
+
+
+def try_keep_reader(request: web.BaseRequest, path: str, found: Problem) -> web.Response | None:
+    """Any status but 200 ends an EventSource for good, so it hears of an outage by an event, and connects again."""
+    is_stream = (request.method, path) == ("GET", _STREAM_PATH) and _EVENT_STREAM in request.headers.get("Accept", "")
+    if not is_stream or found.status < 500 or found.retry != "same_id":
+        return None
+    # By the HTML standard, a stream's first event without an id clears the reader's last one.
+    last = request.headers.get("Last-Event-ID", "")
+    kept = b"id: %b\n" % last.encode() if re.fullmatch("[!-~]+", last) else b""
+    return web.Response(body=kept + _problem_frame(found), headers={"Content-Type": _EVENT_STREAM, **HEADERS})
+
+
+def _problem_frame(found: Problem) -> bytes:
+    return b"event: problem\ndata: %b\n\n" % msgspec.json.encode(found)
 
 
 async def _frames(call: Call, events: Events, *, internal: bool) -> bytes:
@@ -96,4 +122,4 @@ async def _send(call: Call, first: Events, pages: AsyncIterator[Events], *, inte
                 await call.write(frames or b"id: %b\n\n" % events.cursor.encode())
                 sent_at = clock()
     except ClientError as error:
-        await call.write(b"event: problem\ndata: %b\n\n" % msgspec.json.encode(problem_of(error).problem))
+        await call.write(_problem_frame(problem_of(error).problem))

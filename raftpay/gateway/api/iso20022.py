@@ -2,9 +2,7 @@
 
 from typing import Final
 
-from aiohttp import web
-
-from raftpay.gateway.routes import HEADERS, XML, Call, route
+from raftpay.gateway.routes import XML, Call, route
 from raftpay.payments.iso20022 import pay_message
 
 _STATUSES: Final = {"final": 200, "pending": 202, "refused": 422}
@@ -15,12 +13,12 @@ _OTHER_REPLIES: Final = {
 
 
 @route("POST", "/v1/iso20022", takes=XML, gives=XML, is_bulk=True, other_replies=_OTHER_REPLIES)
-async def post_message(call: Call, body: bytes) -> web.Response:
+async def post_message(call: Call, body: bytes) -> bytes:
     """Pay a pain.001, pacs.008 or pacs.004.
 
     The reply is a pain.002 or pacs.002 with the status of each payment. With 200 all are final, but some may be
     refused. The same message pays once, through any gateway and through `raftpay pay`.
     """
     answer = await pay_message(body, call.client)
-    headers = {"Content-Type": XML, **HEADERS, **call.headers}
-    return web.Response(body=answer.xml, status=_STATUSES[answer.state], headers=headers)
+    call.status = _STATUSES[answer.state]
+    return answer.xml
