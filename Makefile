@@ -54,7 +54,7 @@ dashboard-picture: .venv .venv/programs
 test: .venv .venv/test
 	$(BIN)/python -m pytest $(SPREAD) -m 'not long' $(ARGS)
 	@echo '`make test-all` adds the long tests: drills, upgrades from earlier releases, kills at each step on disk, more seeds,'
-	@echo 'and those with a browser, Prometheus, NATS and an S3 server, which it fetches from conda-forge, Debian and npm.'
+	@echo 'and those with a browser, Prometheus, NATS, nginx and an S3 server, which it fetches from conda-forge, Debian and npm.'
 
 test-long: .venv .venv/programs
 	$(BIN)/python -m pytest $(SPREAD) -m long --durations=30 $(ARGS)

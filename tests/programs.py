@@ -24,7 +24,7 @@ FROM_CONDA_FORGE = [
     "xorg-libx11",
     "nodejs >=22",
 ]
-FROM_DEBIAN = ["prometheus", "promtool", "nats-server"]
+FROM_DEBIAN = ["prometheus", "promtool", "nats-server", "nginx"]
 
 
 async def fetch(folder: Path) -> None:
