@@ -1,5 +1,6 @@
 """What the tests of several rooms share."""
 
+import gc
 import os
 import signal
 from asyncio.selector_events import BaseSelectorEventLoop
@@ -35,6 +36,12 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """`make test` does not import a module whose tests are all long: it may need packages that are not installed."""
     is_candidate = config.option.markexpr == "not long" and collection_path.match("test_*.py")
     return (is_candidate and "\npytestmark = pytest.mark.long\n" in collection_path.read_text()) or None
+
+
+def pytest_collection_finish() -> None:
+    """A garbage collection that walks all modules and tests stops this process's nodes for longer than a deadline."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

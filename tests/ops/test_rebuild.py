@@ -1,5 +1,6 @@
 """A node's data put aside, and what refuses it."""
 
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -99,7 +100,7 @@ def test_a_mount_point_keeps_the_old_data_inside_and_takes_a_node_again(cluster_
     for name in ("journal", "lost+found", "rebuild-unfinished", "rebuild-unfinished/snapshots"):
         (data / name).mkdir()
     mounted = ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount --bind "$0" "$0" && exec "$@"', data]
-    if subprocess.run([*mounted, "true"], capture_output=True).returncode:
+    if not shutil.which("unshare") or subprocess.run([*mounted, "true"], capture_output=True).returncode:
         pytest.skip("needs a mount namespace")
     words = ["node", "rebuild", "--config", cluster_file, "--name", "n1", "--force"]
 

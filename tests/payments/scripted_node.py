@@ -77,6 +77,8 @@ class ScriptedNode:
         self.ledger = Ledger()
         self.address = ""
         self.requests = 0
+        # Of the latest request that the script was asked about.
+        self.params, self.fate = b"", Fate.ANSWER
         self.connections = 0
         # Events of requests that were held, ever.
         self.held_events = 0
@@ -179,7 +181,9 @@ class ScriptedNode:
         if not self.are_notes_scripted and (is_search or any(word in params for word in _NOTES)):
             return Fate.ANSWER
         self._note(requests=1)
-        return self.script(self.requests)
+        self.params = params
+        self.fate = self.script(self.requests)
+        return self.fate
 
     async def _meet(self, request: RpcRequest, fate: Fate, writer: asyncio.StreamWriter) -> None:
         assert self._released is not None

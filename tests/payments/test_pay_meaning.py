@@ -30,6 +30,7 @@ from raftpay.ledger import (
 )
 from raftpay.operations import Operations
 from raftpay.payments import PayOptions, PayRun
+from raftpay.payments.crew import Crew
 from raftpay.payments.earlier import Earlier
 from raftpay.payments.register import Register, Run, note
 from raftpay.service.own_accounts import complaint_about
@@ -90,8 +91,11 @@ class Office:
 
 
 @pytest.fixture
-def office(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Iterator[Office]:
+def office(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch) -> Iterator[Office]:
     with ScriptedNode() as node, workers_on_threads():
+        # Only the script exhausts a short patience, and not a pause of the machine.
+        is_out = Crew._is_out_of_patience
+        monkeypatch.setattr(Crew, "_is_out_of_patience", lambda *given: node.fate is not Fate.ANSWER and is_out(*given))
         yield Office(node, tmp_path, capsys)
 
 
@@ -593,7 +597,7 @@ def test_two_commands_at_once_share_the_payments(office: Office) -> None:
 
 
 def test_a_version_that_is_replaced_can_pay_nothing_any_more(office: Office) -> None:
-    office.node.script = lambda number: Fate.LATE if number > 1 else Fate.ANSWER
+    office.node.script = lambda _: Fate.LATE if b"bob" in office.node.params else Fate.ANSWER
     interrupted = office.pay(HEADER + "firm,ann,1,EUR,a\nfirm,bob,2,EUR,b\n", "--batch", "1", "--patience", "0.3")
     office.node.script = lambda _: Fate.ANSWER
     office.pay(HEADER + "firm,ann,1,EUR,a\nfirm,bob,2,EUR,corrected\n")
@@ -712,7 +716,7 @@ def test_a_refused_line_with_an_id_is_paid_by_the_advice_once_it_is_corrected(of
 
 
 def test_an_id_that_was_replaced_can_pay_nothing_any_more(office: Office) -> None:
-    office.node.script = lambda number: Fate.LATE if number > 1 else Fate.ANSWER
+    office.node.script = lambda _: Fate.LATE if b"bob" in office.node.params else Fate.ANSWER
     office.pay(WAGES, "--batch", "1", "--patience", "0.3")
     office.node.script = lambda _: Fate.ANSWER
     office.pay(WAGES.replace("w2,firm,bob,1300", "w2b,firm,bob,1310"))
@@ -728,7 +732,7 @@ def test_an_id_that_was_replaced_can_pay_nothing_any_more(office: Office) -> Non
 def test_a_payment_that_arrives_just_before_its_id_is_replaced_counts(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    office.node.script = lambda number: Fate.LATE if number > 1 else Fate.ANSWER
+    office.node.script = lambda _: Fate.LATE if b"bob" in office.node.params else Fate.ANSWER
     office.pay(WAGES, "--batch", "1", "--patience", "0.3")
     office.node.script = lambda _: Fate.ANSWER
     office.pay(WAGES.replace("w2,firm,bob,1300", "w2b,firm,bob,1310"))
