@@ -2,7 +2,9 @@
 
 import asyncio
 import os
+from contextlib import suppress
 from dataclasses import replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +15,7 @@ from raftpay.client import NodeStatus
 from raftpay.drills.bench.bench import Bench
 from raftpay.drills.bench.books import CURRENCY, PREFIX, SHAPE_ACCOUNTS
 from raftpay.drills.bench.compare import differences, other_settings
-from raftpay.drills.bench.loads import LOADS, PAYERS, Load
+from raftpay.drills.bench.loads import LOADS, PAYERS, WALLET, Load
 from raftpay.drills.bench.result import FORMAT_VERSION, Result
 from raftpay.drills.load import Place, run_load
 from raftpay.drills.picture.latency import Row, render_latencies
@@ -44,7 +46,8 @@ def bench() -> None:
     """Measure a cluster's throughput and latency, and what a transfer costs its nodes.
 
     \b
-    raftpay bench                            every load for ten seconds
+    raftpay bench                            the usual loads, each for ten seconds
+    raftpay bench wallet                     an application's reads and writes, also over HTTP
     raftpay bench tasks --rate 2000          2,000 transfers a second: how long does each take?
     raftpay bench --out before.json          keep the figures, and a picture
     raftpay bench compare before.json after.json
@@ -54,7 +57,7 @@ def bench() -> None:
 
 
 @bench.command("run")
-@click.argument("loads", nargs=-1, type=click.Choice(list(LOADS)), metavar="[LOAD…]")
+@click.argument("loads", nargs=-1, type=click.Choice([*LOADS, WALLET.name]), metavar="[LOAD…]")
 @click.option("--seconds", type=Duration(0.1, 86_400), default=10.0, show_default=True, help="Duration of each load.")
 @click.option(
     "--accounts", type=click.IntRange(2, 1_000_000), default=10_000, show_default=True, help="Number of accounts."
@@ -81,6 +84,7 @@ def bench() -> None:
     metavar="FILE.json",
     help="Write all figures here, for `compare`, and a picture beside it: FILE.svg.",
 )
+@click.option("--gateway", metavar="URL", help="Run the load wallet here too.  [default: that of `raftpay up`]")
 @click.option("--yes", is_flag=True, help="Begin without asking.")
 @pass_settings
 def run(
@@ -93,9 +97,10 @@ def run(
     payers: int | None,
     rate: float | None,
     out: Path | None,
+    gateway: str | None,
     yes: bool,
 ) -> int:
-    """Run the named loads one after another, or all of them.
+    """Run the named loads one after another, or all but wallet.
 
     \b
     bulk          one client sends the largest batches
@@ -107,14 +112,20 @@ def run(
     cards         batches of holds, most of them posted a batch later
     marketplace   batches of chains of three over two hot accounts
     mixed         both, with expiry, reversals, balancing and retries
+    wallet        balances, the last 20 payments, holds, captures and transactions
 
-    The last three have random UUIDs as ids, references and some refusals. A wrong result gives exit code 1.
+    Cards, marketplace and mixed have random UUIDs as ids, references and some refusals. They and wallet check every
+    answer: a wrong one gives exit code 1. Wallet counts requests, and runs natively and then over HTTP.
 
     The transfers are between the accounts raftpay:bench:…, in the test currency XTS. They stay in the ledger for ever,
     with balances of zero, and slow down real payments, so the command asks first. Ctrl-C shows the results so far, and
     exits with 130.
     """
-    chosen = [_fitted(LOADS[name], batch, payers) for name in loads or LOADS]
+    chosen = [_fitted(LOADS.get(name, WALLET), batch, payers) for name in loads or LOADS]
+    if WALLET.name in loads:
+        chosen += _over_http(settings, _fitted(WALLET, batch, payers), gateway)
+    elif gateway is not None:
+        raise click.UsageError("--gateway: only the load wallet runs over HTTP; name it")
     for load in chosen:
         if rate is not None and rate < load.batch:
             raise click.UsageError(f"--rate {rate:g}: {load.name} sends {load.batch:,} transfers a call; lower --batch")
@@ -122,7 +133,7 @@ def run(
         _check_out(out)
     place = Place(settings.addresses(), settings.certificate(), settings.deadline_s)
     paying_s = seconds * sum(not load.is_reading for load in chosen)
-    extra = len(SHAPE_ACCOUNTS) if any(load.shape is not None for load in chosen) else 0
+    extra = len(SHAPE_ACCOUNTS) if any(load.has_merchants for load in chosen) else 0
     say(_warning(run_load(_status(place)), accounts + extra, paying_s, rate))
     if not yes and not is_wanted("Load this cluster?"):
         say("Nothing was sent.")
@@ -171,6 +182,26 @@ def _fitted(load: Load, batch: int | None, payers: int | None) -> Load:
     if load is LOADS["single"]:
         return load
     return replace(load, batch=(batch or load.batch) if load.batch > 1 else 1, payers=payers or load.payers)
+
+
+def _over_http(settings: Settings, load: Load, given: str | None) -> list[Load]:
+    """The same load at a gateway, if there is one that this caller can use."""
+    url, certificate = given or "", settings.certificate()
+    if given is None and settings.cluster_id() is not None:
+        with suppress(OSError):
+            url = settings.config_path().with_name("gateway.url").read_text().strip()
+    if not url.startswith(("http://", "https://")):
+        lacks = "the URL of a gateway: pass one like --gateway https://pay1:7300"
+    elif certificate is not None and certificate.suffix != ".token":
+        lacks = "a token: pass --certificate NAME.token"
+    elif find_spec("aiohttp") is None:
+        lacks = "raftpay with the extra [server]"
+    else:
+        return [replace(load, name="wallet-http", title=f"{load.title}, over HTTP", gateway=url)]
+    if given is not None:
+        raise click.UsageError(f"--gateway {given}: the load needs {lacks}")
+    say(f"The load over HTTP is skipped. It needs {lacks}.")
+    return []
 
 
 def _check_out(out: Path) -> None:

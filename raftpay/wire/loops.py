@@ -84,9 +84,11 @@ class _Loop(_BaseLoop):
     """
 
     # Any: the many options of asyncio, passed on.
-    async def create_connection(  # type: ignore[override]  # only as `dial` calls it
-        self, make_protocol: Callable[[], asyncio.Protocol], host: str, port: int, **options: Any
+    async def create_connection(  # type: ignore[override]  # only as `dial` and aiohttp call it
+        self, make_protocol: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
+        if "sock" in options:
+            return await super().create_connection(make_protocol, **options)
         *firsts, last = await _resolve(host)
         for address in firsts:
             with contextlib.suppress(OSError):

@@ -1,6 +1,8 @@
 """`raftpay bench` against a real cluster: what it shows, what it leaves behind, and how it ends early."""
 
+import asyncio
 import json
+import random
 import signal
 import subprocess
 import sys
@@ -10,12 +12,15 @@ from xml.etree import ElementTree
 
 import pytest
 
-from raftpay import AccountsQuery, Client, OperatorAction
-from raftpay.drills.bench.books import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS
+from raftpay import AccountsQuery, AsyncClient, Client, OperatorAction
+from raftpay.drills.bench.books import CURRENCY, FEES, PREFIX, SHAPE_ACCOUNTS, open_accounts
+from raftpay.drills.bench.wallet import Native, Visit
 from raftpay.drills.load import WARM_UP_S
+from raftpay.gateway.gateway import Options
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.cli.test_root import raftpay
+from tests.gateway.web import in_thread
 
 SMALL = ("--seconds", "0.3", "--accounts", "20", "--payers", "4", "--batch", "50")
 
@@ -74,6 +79,38 @@ def test_a_result_that_the_load_does_not_expect_fails_the_bench(cluster: LocalCl
         client.operate(OperatorAction.UNFREEZE, FEES)
     assert done.exit_code == ExitCode.REFUSED
     assert "credit_account_frozen instead of created" in json.loads(done.stdout)["runs"][0]["wrong_results"]
+
+
+@pytest.mark.long
+def test_the_wallet_runs_natively_and_over_http(cluster):
+    with Client(cluster.addresses) as client, in_thread(Options(cluster.addresses)) as web:
+        after = client.changes_page("end").cursor
+        done = raftpay("bench", "wallet", "--gateway", web.url, "--json", *SMALL, "--yes")
+        made = [
+            change for change in client.changes(after, follow=False) if change.transfer and "expired" not in change.kind
+        ]
+
+    assert done.exit_code == ExitCode.OK, done.stderr
+    found = json.loads(done.stdout)
+    assert [(run["load"], run["errors"], run["done_in_all"] > 0) for run in found["runs"]] == [
+        ("wallet", {}, True),
+        ("wallet-http", {}, True),
+    ]
+    assert len(made) == found["left"]
+    assert set(balances(cluster).values()) == {0}
+
+
+def test_the_wallet_notices_payments_that_are_acknowledged_and_lost(cluster):
+    class Losing(Native):
+        async def write(self, event):
+            return ""
+
+    async def visit():
+        async with AsyncClient(cluster.addresses) as client:
+            await open_accounts(client, 2)
+            return {await step.call() for step in Visit(Losing(client), f"{PREFIX}1").steps(random.Random(1))}
+
+    assert asyncio.run(visit()) == {"", "wrong balance", "wrong history"}
 
 
 def test_a_rate_plans_the_calls() -> None:

@@ -9,9 +9,10 @@ from typing import Final
 
 from raftpay.client import AsyncClient, NodeStatus
 from raftpay.drills.bench.books import SHAPE_ACCOUNTS, are_settled, open_accounts, open_missing, settle
-from raftpay.drills.bench.loads import Load, Payers
+from raftpay.drills.bench.loads import Load, Measured, Payers
 from raftpay.drills.bench.record import Record
 from raftpay.drills.bench.result import NodeUse, Result, Run
+from raftpay.drills.bench.wallet import Customers
 from raftpay.drills.load import Place
 from raftpay.drills.picture.timeline import Mark, MarkKind
 from raftpay.errors import ClientError, Rejected
@@ -41,7 +42,7 @@ class Bench:
     ) -> None:
         self._place, self._loads, self._on_load, self._on_rejected = place, loads, on_load, on_rejected
         self._accounts, self._seconds, self._per_s = accounts, seconds, per_s
-        self._payers: Payers | None = None
+        self._payers: Measured | None = None
         self._is_stopped = False
 
     def stop(self) -> None:
@@ -68,7 +69,7 @@ class Bench:
                     if load.shape is None or self._on_rejected is None:
                         raise
                     self._on_rejected(load, error)
-                made += 0 if load.is_reading else self._done_in_all()
+                made += self._made()
             try:
                 made += await settle(client)
                 is_settled = await are_settled(client)
@@ -85,16 +86,16 @@ class Bench:
             is_stopped=self._is_stopped,
         )
 
-    def _done_in_all(self) -> int:
-        return 0 if self._payers is None else self._payers.record.done_in_all
+    def _made(self) -> int:
+        return 0 if self._payers is None else self._payers.made
 
     async def _run(self, load: Load, client: AsyncClient, addresses: Sequence[str]) -> Run:
-        if load.shape is not None:
+        if load.has_merchants:
             await open_missing(client, SHAPE_ACCOUNTS)
         calls_per_s = None if self._per_s is None else self._per_s / load.batch
         began_at = datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds")
         before = await _ask(client, addresses)
-        payers = self._payers = Payers(
+        payers = self._payers = (Customers if load.is_wallet else Payers)(
             self._place, load, self._accounts, seconds=self._seconds, calls_per_s=calls_per_s
         )
         if self._is_stopped:

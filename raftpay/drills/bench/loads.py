@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import random
 import time
+from abc import abstractmethod
 from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -32,6 +33,7 @@ class Load:
     is_apart: each payer has a connection of its own; otherwise they share a client, which groups their calls.
     is_reading: the payers look up accounts instead.
     shape: what the batches consist of (shapes.py); None for the simplest transfers, with short ids and no reference.
+    is_wallet: the payers send the requests of wallet.py instead; to `gateway`, if that is a URL.
     """
 
     name: str
@@ -41,6 +43,12 @@ class Load:
     is_apart: bool = False
     is_reading: bool = False
     shape: Shape | None = field(default=None, hash=False)
+    is_wallet: bool = False
+    gateway: str = ""
+
+    @property
+    def has_merchants(self) -> bool:
+        return self.shape is not None or self.is_wallet
 
     def __str__(self) -> str:
         return self.title.format(payers=self.payers, batch=f"{self.batch:,}")
@@ -60,6 +68,8 @@ LOADS: Final = {
         Load("mixed", "mixed payments, batches of {batch}", batch=BATCH_EVENTS_MAX, shape=MIXED),
     )
 }
+# Runs only if it is named.
+WALLET: Final = Load("wallet", "wallet requests, {payers} at a time", payers=PAYERS, is_wallet=True)
 
 
 class Transfers:
@@ -92,7 +102,36 @@ class _Supply:
             self._ready.append(next(self._source))
 
 
-class Payers(Generator):
+class Measured(Generator):
+    """Payers whose calls go into a record."""
+
+    def __init__(self, place: Place, schedule: Schedule, payers: int, *, is_apart: bool = False) -> None:
+        super().__init__(place, schedule, payers, is_apart=is_apart)
+        self.record = Record(schedule)
+
+    @property
+    @abstractmethod
+    def made(self) -> int:
+        """How many transfers they have added to the ledger."""
+
+    async def run(self) -> Record:
+        """Call until the time is over and everything is answered. Raises Rejected if the nodes will never take it."""
+        await self._generate()
+        for planned_s in self._schedule.missed():
+            self.record.give_up(planned_s)
+        return self.record
+
+    def _note(self, began_s: float, done: int) -> None:
+        self.record.note(began_s, done)
+
+    def _gives_up(self, began_s: float, error: Exception) -> bool:
+        self.record.errors[type(error).__name__] += 1
+        if is_over := self._schedule.is_over():
+            self.record.give_up(began_s)
+        return is_over
+
+
+class Payers(Measured):
     """Those of one load. calls_per_s: of all together; None if each calls again as soon as it has its answer.
 
     made_before: batches are made before the load begins, up to so many transfers of some 200 bytes each. Later ones
@@ -118,14 +157,10 @@ class Payers(Generator):
             orders, each = Orders(accounts), min(ready, _READY_MAX) // load.payers
             self._supplies = [_Supply(batches(load.shape, load.batch, orders), each) for _ in range(load.payers)]
         super().__init__(place, Schedule(seconds, calls_per_s), load.payers, is_apart=load.is_apart)
-        self.record = Record(self._schedule)
 
-    async def run(self) -> Record:
-        """Call until the time is over and everything is answered. Raises Rejected if the nodes will never take it."""
-        await self._generate()
-        for planned_s in self._schedule.missed():
-            self.record.give_up(planned_s)
-        return self.record
+    @property
+    def made(self) -> int:
+        return 0 if self._load.is_reading else self.record.done_in_all
 
     async def _pay(self, client: AsyncClient) -> None:
         if self._load.shape is not None:
@@ -156,15 +191,6 @@ class Payers(Generator):
             with suppress(NotCommitted, OutcomeUnknown):
                 voided = await self._create_checked(client, last.closing())
                 self.record.done_in_all += voided
-
-    def _note(self, began_s: float, done: int) -> None:
-        self.record.note(began_s, done)
-
-    def _gives_up(self, began_s: float, error: Exception) -> bool:
-        self.record.errors[type(error).__name__] += 1
-        if is_over := self._schedule.is_over():
-            self.record.give_up(began_s)
-        return is_over
 
     async def _create_checked(self, client: AsyncClient, batch: Batch) -> int:
         """Returns how many transfers it has added to the ledger: intended refusals and repeats do not count."""

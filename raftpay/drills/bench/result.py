@@ -21,7 +21,7 @@ class NodeUse(Struct, frozen=True):
 
 
 class Run(Struct, frozen=True, kw_only=True):
-    """One load. done: transfers made, or accounts read; done_in_all: with the warm-up, as `nodes` count.
+    """One load. done: transfers made, accounts read or wallet requests; done_in_all: with the warm-up, as `nodes`.
 
     load, title, payers, batch: as in Load. wanted_per_s: the rate that was asked for, or None.
     errors, wrong_results, unanswered: as in Record.

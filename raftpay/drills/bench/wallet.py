@@ -1,0 +1,150 @@
+"""The load of a wallet application: balances, history, holds, captures and transactions, each answer checked.
+
+Each payer has customers of its own, so it knows what their balances and latest payments must be.
+"""
+
+import itertools
+import random
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, suppress
+from typing import Final, NamedTuple, Protocol
+
+from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
+from raftpay.drills.bench.books import FEES, MERCHANTS, PLATFORM, account_id
+from raftpay.drills.bench.loads import Load, Measured
+from raftpay.drills.bench.shapes import HOLD_TIMEOUT_S, random_uuids
+from raftpay.drills.load import Place, Schedule
+from raftpay.ledger import AccountQuery, Transaction, Transfer, TransferFlag
+
+LATEST: Final = 20
+_FEE: Final = 30
+# The ids and amounts of an account's latest transfers, newest first.
+History = list[tuple[str, int]]
+
+
+class Entrance(Protocol):
+    """A way to the ledger. Writes return why they were refused, or "". All raise as the client does."""
+
+    async def balance(self, account: str) -> int: ...
+
+    async def history(self, account: str) -> History: ...
+
+    async def write(self, event: Transfer | Transaction) -> str: ...
+
+
+class Native:
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+
+    async def balance(self, account: str) -> int:
+        (found,) = await self._client.lookup_accounts([account])
+        assert found is not None, "the bench has opened it"
+        return found.credits_posted - found.debits_posted
+
+    async def history(self, account: str) -> History:
+        page = await self._client.account_transfers(AccountQuery(account, limit=LATEST, newest_first=True))
+        return [(one.id, one.amount) for one in page.items]
+
+    async def write(self, event: Transfer | Transaction) -> str:
+        if isinstance(event, Transfer):
+            result = (await self._client.create_transfer(event)).result
+        else:
+            result = (await self._client.create_transaction(event)).result
+        return "" if result.is_ok else result.wire_name
+
+
+class Step(NamedTuple):
+    """One request. call: returns what was wrong, or "". is_owed: it is sent even if the time is over."""
+
+    call: Callable[[], Awaitable[str]]
+    transfers: int = 0
+    is_owed: bool = False
+
+
+class Visit:
+    """A customer opens the app, pays by card, buys something, and looks again."""
+
+    def __init__(self, entrance: Entrance, customer: str) -> None:
+        self._entrance, self._customer = entrance, customer
+        # As they must be; None until they are first read.
+        self._balance: int | None = None
+        self._history: History | None = None
+
+    def steps(self, dice: random.Random) -> Iterator[Step]:
+        customer, merchant, price = self._customer, dice.choice(MERCHANTS), dice.randrange(100, 10_000)
+        hold, capture, sale = random_uuids(3)
+        legs = [
+            Transfer(f"{sale}/0", customer, PLATFORM, price),
+            Transfer(f"{sale}/1", PLATFORM, merchant, price - _FEE),
+            Transfer(f"{sale}/2", PLATFORM, FEES, _FEE),
+        ]
+        held = Transfer(hold, customer, merchant, 2 * price, flags=TransferFlag.PENDING, timeout_s=HOLD_TIMEOUT_S)
+        posted = Transfer(capture, customer, merchant, price, flags=TransferFlag.POST_PENDING, target_id=hold)
+        yield Step(self._see_balance)
+        yield Step(self._see_history)
+        yield Step(lambda: self._write(held, held), 1)
+        yield Step(lambda: self._write(posted, posted), 1, is_owed=True)
+        yield Step(self._see_balance)
+        yield Step(lambda: self._write(Transaction(sale, legs), legs[0]), len(legs))
+        yield Step(self._see_balance)
+        yield Step(self._see_history)
+
+    async def _see_balance(self) -> str:
+        due, self._balance = self._balance, await self._entrance.balance(self._customer)
+        return "" if due in (None, self._balance) else "wrong balance"
+
+    async def _see_history(self) -> str:
+        due, self._history = self._history, await self._entrance.history(self._customer)
+        return "" if due in (None, self._history) else "wrong history"
+
+    async def _write(self, event: Transfer | Transaction, debit: Transfer) -> str:
+        if refusal := await self._entrance.write(event):
+            return f"{refusal} instead of created"
+        amount = debit.amount or 0
+        self._history = [(debit.id, amount), *(self._history or ())][:LATEST]
+        if not debit.flags & TransferFlag.PENDING:
+            self._balance = (self._balance or 0) - amount
+        return ""
+
+
+class Customers(Measured):
+    """The payers of this load. Its record counts requests."""
+
+    def __init__(self, place: Place, load: Load, accounts: int, *, seconds: float, calls_per_s: float | None) -> None:
+        payers = min(load.payers, accounts)
+        super().__init__(place, Schedule(seconds, calls_per_s), payers)
+        self._shares = [range(first, accounts, payers) for first in range(payers)]
+        self._url, self._made = load.gateway, 0
+        self._gateway: Entrance | None = None
+
+    @property
+    def made(self) -> int:
+        return self._made
+
+    async def _generate(self) -> None:
+        async with AsyncExitStack() as stack:
+            if self._url:
+                from raftpay.drills.bench.wallet_http import gateway_at  # noqa: PLC0415  needs the extra "server"
+
+                self._gateway = await stack.enter_async_context(gateway_at(self._url, self.place))
+            await super()._generate()
+
+    async def _pay(self, client: AsyncClient) -> None:
+        share, entrance = self._shares.pop(), self._gateway or Native(client)
+        dice = random.Random(share.start)
+        visits = (Visit(entrance, account_id(dice.choice(share))).steps(dice) for _ in itertools.count())
+        for step in itertools.chain.from_iterable(visits):
+            began_s = await self._schedule.turn()
+            if began_s is None and step.is_owed:
+                # A hold that stays open expires.
+                with suppress(NotCommitted, OutcomeUnknown):
+                    await self._take(client, step)
+            if began_s is None or not await self._see_through(self._take, client, step, began_s):
+                return
+
+    async def _take(self, _: AsyncClient, step: Step) -> int:
+        if wrong := await step.call():
+            self.record.wrong_results[wrong] += 1
+        else:
+            self._made += step.transfers
+        return 1
