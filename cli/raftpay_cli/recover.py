@@ -3,6 +3,7 @@
 import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -18,6 +19,7 @@ from raftpay.recovery.planning import BackupCheck, Plan, Reach, carry_out, check
 from raftpay_cli.amounts import show, use_units
 from raftpay_cli.backup import identity_option
 from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.disarming import disarm_for
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, facts, moment, say, table, word
 from raftpay_cli.restore import advice, check_none_runs, described
@@ -113,6 +115,12 @@ def apply(settings: Settings, file: Path, url: str | None, identity: Path | None
     for check in obstacles(checks):
         if check.reach is Reach.REPLACED or not ignore_backup:
             raise Rejected(f"nothing was written. {_about(check, planned)}")
+    found, override = planned.found, "" if ignore_backup else "--ignore-backup"
+    for check in checks:
+        # Only a target that was ignored above cannot be opened.
+        with suppress(ConfigError):
+            if check.reach is not Reach.ABSENT:
+                disarm_for("raftpay recover", check.target, config.cluster_id, found.founding_id, override=override)
     books = carry_out(planned, config, time.time_ns(), sizes=_SIZES)
     settings.settle(f"The ledger as of log entry {books.index:,} is in the new directories.")
     emit(msgspec.to_builtins(books), is_json=settings.is_json, table=lambda: [facts(described(books))])

@@ -3,6 +3,8 @@
 import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import click
@@ -23,6 +25,7 @@ from raftpay.storage.disk import RealDisk
 from raftpay.storage.files import save_durably
 from raftpay_cli.backup import identity_option, source_option, tell_damage
 from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.disarming import disarm_for
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.foundings import founding_number
 from raftpay_cli.output import emit, facts, moment, say
@@ -92,6 +95,8 @@ def restore(
     history = _history(backups, config.cluster_id, founding)
     if not points:
         _check_reaches_end(history, url, is_standby=is_standby)
+    if not (dry_run or is_copy or is_standby):
+        _disarm(url, config, history, is_named=founding is not None)
     index = history.end if to_index is None else to_index
     if is_after is not None:
         say("Searching the log for that point")
@@ -120,6 +125,16 @@ def restore(
         if not dry_run:
             say(_replacing(history))
     return ExitCode.OK
+
+
+def _disarm(url: str, config: ClusterConfig, history: History, *, is_named: bool) -> None:
+    """With all nodes stopped, an armed standby would soon open the ledger that this restore is to replace."""
+    disarm = partial(disarm_for, "raftpay restore", cluster_id=config.cluster_id, founding_id=history.founding_id)
+    disarm(url, override="" if is_named else f"--founding {history.founding_id:x}")
+    # The backup may be a copy. The target itself need not be in reach of this machine.
+    if config.backup is not None and config.backup.target != url:
+        with suppress(ConfigError):
+            disarm(config.backup.target, override="")
 
 
 def _check_may_fill(config: ClusterConfig, *, would_pass_point: bool) -> None:

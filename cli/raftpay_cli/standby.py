@@ -11,7 +11,7 @@ from raftpay.errors import NotCommitted, Rejected
 from raftpay.operations import EpochInfo, FollowingInfo, NodeStatus
 from raftpay.operations.recovery import SILENCE_S_DEFAULT, SILENCE_S_MAX, SILENCE_S_MIN
 from raftpay.ops.check import ANSWER_TIMEOUT_S
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import Duration, Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import duration, emit, facts, is_wanted, moment, say
@@ -73,7 +73,7 @@ def promote(settings: Settings, accept_loss: bool) -> int:
 @click.option(
     "--silence",
     "silence_s",
-    type=click.FloatRange(SILENCE_S_MIN, SILENCE_S_MAX),
+    type=Duration(SILENCE_S_MIN, SILENCE_S_MAX),
     default=SILENCE_S_DEFAULT,
     show_default=True,
     metavar="SECONDS",
@@ -120,7 +120,8 @@ def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> i
         before.epoch.is_open
         and before.epoch.number > 1
         and not before.epoch.is_copy
-        and settings.cluster().standby is not None
+        # After `standby rejoin` the file has no [standby]. Only a switch keeps the lineage.
+        and (before.epoch.lineage != before.founding_id or settings.cluster().standby is not None)
     ):
         say("This cluster has taken over already; nothing was changed.")
         return ExitCode.DONE_BEFORE
@@ -142,6 +143,7 @@ def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> i
     emit(msgspec.to_builtins(epoch), is_json=settings.is_json, table=lambda: [facts(_opened(epoch))])
     if epoch.lineage == before.epoch.lineage:
         say("This cluster has taken over, and nothing is missing. Give all programs the addresses of its nodes.")
+        say("To make the other site its standby, run `raftpay standby rejoin` with that site's file.")
     else:
         say(
             f"This cluster has taken over. Payments made after {moment(epoch.time)} may be missing, and nothing older. "

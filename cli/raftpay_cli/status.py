@@ -139,6 +139,9 @@ def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
     if view.leader is not None and (following := view.leader.following) is not None and not following.problem:
         age = f", {duration(time.time() - following.time / 1e9)} behind" if following.time else ""
         yield Text(f"This standby follows {following.source}{age}. It takes no payments")
+        if (arming := following.arming) is not None:
+            plan = "is promoting itself" if arming.state == "promoting" else "is armed to promote itself"
+            yield Text(f"It {plan}" + (f", but {arming.held_back}" if arming.held_back else ""))
     if view.leader is not None and view.leader.epoch.is_copy and not view.leader.epoch.is_open:
         yield Text(f"This copy is as of {moment(view.leader.epoch.time)}. It takes payments after `raftpay open`")
     for node in view.nodes:
