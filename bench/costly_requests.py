@@ -105,6 +105,7 @@ CASES: Final = [
     Case("log_in", "", lambda: ["shop." + "x" * 10**6], "forbidden"),
     Case("found", "", lambda: [["n1", "n2", "n3"] * 10**5]),
     Case("operate", "", lambda: [2, "shop:0"]),
+    Case("pause_automation", "", lambda: [1, "x" * 80]),
     Case("set_unit", "", lambda: [_id().upper(), 18]),
     Case("add_access", "", lambda: [_id(), "payer", bytes(32), "x" * 64]),
     Case("remove_access", "", lambda: [_id()]),

@@ -76,6 +76,7 @@ class NodeConfig:
     peer_listen, client_listen: where the node itself listens, if not at peer and client; otherwise "".
     zone: where it stands, such as a data centre; "" if that does not matter.
     metrics: where it listens for HTTP requests for its metrics and health; "" for nowhere.
+    spare: it has no vote after a bootstrap or a restore. From then on the log says which nodes are spares.
     """
 
     name: str
@@ -87,6 +88,7 @@ class NodeConfig:
     client_listen: str = ""
     zone: str = ""
     metrics: str = ""
+    spare: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,7 +215,7 @@ class ClusterConfig:
     """A whole file, checked.
 
     nodes: by name, in the order of the file. leader_zone: where the leader should be; "" if anywhere.
-    step_aside: a sick leader hands over by itself.
+    step_aside: a sick leader hands over by itself. replace_after_s: a spare replaces a voter that is silent so long.
     """
 
     path: Path
@@ -221,6 +223,7 @@ class ClusterConfig:
     nodes: Mapping[str, NodeConfig]
     leader_zone: str = ""
     step_aside: bool = True
+    replace_after_s: float = _setting(600.0, 2.0, 86_400.0)
     tls: TlsConfig | None = None
     backup: BackupConfig | None = None
     standby: StandbyConfig | None = None
@@ -247,6 +250,10 @@ class ClusterConfig:
     def preferred_leaders(self) -> tuple[str, ...]:
         """The nodes in the leader's zone; none if it may be anywhere."""
         return tuple(node.name for node in self.nodes.values() if self.leader_zone and node.zone == self.leader_zone)
+
+    @property
+    def spares(self) -> tuple[str, ...]:
+        return tuple(node.name for node in self.nodes.values() if node.spare)
 
     @property
     def certificate(self) -> Path | None:
@@ -289,7 +296,8 @@ def parse(text: str, path: Path) -> ClusterConfig:
     reader = _Reader(path)
     reader.check_keys("", document, _SECTIONS)
     cluster = reader.table("cluster", document)
-    reader.check_keys("cluster", cluster, ("id", "leader_zone", "step_aside"))
+    reader.check_keys("cluster", cluster, ("id", "leader_zone", "step_aside", "replace_after_s"))
+    after = ClusterConfig.__dataclass_fields__["replace_after_s"]
     tls = _tls(reader, document) if "tls" in document else None
     config = ClusterConfig(
         path=path,
@@ -297,6 +305,7 @@ def parse(text: str, path: Path) -> ClusterConfig:
         nodes=_nodes(reader, reader.table("nodes", document), has_tls=tls is not None),
         leader_zone=_zone(reader, "cluster", "leader_zone", cluster),
         step_aside=_flag(reader, "cluster", "step_aside", {"step_aside": True} | cluster),
+        replace_after_s=reader.number("cluster", after, cluster.get(after.name, after.default)),
         tls=tls,
         backup=_backup(reader, document) if "backup" in document else None,
         standby=_standby(reader, document) if "standby" in document else None,
@@ -313,11 +322,13 @@ def parse(text: str, path: Path) -> ClusterConfig:
     return config
 
 
-def render_local(*, cluster_id: str, ports: Sequence[tuple[int, int]], metrics_ports: Sequence[int] = ()) -> str:
+def render_local(
+    *, cluster_id: str, ports: Sequence[tuple[int, int]], metrics_ports: Sequence[int] = (), spares: int = 0
+) -> str:
     """The text of a new cluster file for nodes n1, n2 … on this machine, with all other keys at their defaults.
 
     ports: for each node its peer port and its client port. metrics_ports: one for each node, or none.
-    Raises ConfigError if the result would be invalid.
+    spares: so many of them, the last ones, are spares. Raises ConfigError if the result would be invalid.
     """
     lines = [
         "# Created by `raftpay up`. All other keys have their defaults: cluster.example.toml lists and explains them.",
@@ -332,6 +343,7 @@ def render_local(*, cluster_id: str, ports: Sequence[tuple[int, int]], metrics_p
             f'client = "127.0.0.1:{client}"',
             *(f'metrics = "127.0.0.1:{port}"' for port in metrics_ports[number - 1 : number]),
             f'data = "n{number}"',
+            *(["spare = true"] if number > len(ports) - spares else []),
         ]
     text = "\n".join(lines) + "\n"
     parse(text, Path("new cluster.toml"))
@@ -423,12 +435,16 @@ def _place(reader: _Reader, section: str, field: str, table: Mapping[str, object
 
 def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool) -> dict[str, NodeConfig]:
     joining = [name for name, table in tables.items() if isinstance(table, dict) and table.get("joins") is True]
-    if len(tables) not in CLUSTER_SIZES and not (joining and NODES_MIN <= len(tables) <= NODES_MAX):
+    count = sum(not (isinstance(table, dict) and table.get("spare")) for table in tables.values())
+    if count <= NODES_MAX < len(tables):
+        raise reader.error("nodes", "", f"found {len(tables)} nodes with the spares, expected at most {NODES_MAX}")
+    if count not in CLUSTER_SIZES and not (joining and NODES_MIN <= count <= NODES_MAX):
         raise reader.error(
             "nodes",
             "",
-            f"found {len(tables)} nodes, expected 3 or 5: two survive no failure, four no more failures than three. "
-            "A node that joins a running cluster (`raftpay member add`) is marked with `joins = true`",
+            f"found {count} nodes, expected 3 or 5: two survive no failure, four no more failures than three. "
+            "A node that joins a running cluster (`raftpay member add`) is marked with `joins = true`. Spares, "
+            "marked with `spare = true`, are not counted",
         )
     nodes: dict[str, NodeConfig] = {}
     taken: dict[str, str] = {}
@@ -437,9 +453,8 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool) -> d
         if not _NAME.fullmatch(name):
             raise reader.error("nodes", name, f"is not a valid node name, expected {_NAME_FORM}")
         table = reader.table(name, tables, where="nodes")
-        reader.check_keys(
-            where, table, ("peer", "client", "peer_listen", "client_listen", "data", "joins", "zone", "metrics")
-        )
+        keys = ("peer", "client", "peer_listen", "client_listen", "data", "joins", "zone", "metrics", "spare")
+        reader.check_keys(where, table, keys)
         data = reader.text(where, "data", table, form=re.compile(r"[^\0]+"), expected="a folder")
         node = NodeConfig(
             name=name,
@@ -447,6 +462,7 @@ def _nodes(reader: _Reader, tables: Mapping[str, object], *, has_tls: bool) -> d
             client=_address(reader, where, "client", table, has_tls=has_tls),
             data=(reader.path.parent / data).resolve(),
             joins=_flag(reader, where, "joins", table),
+            spare=_flag(reader, where, "spare", table),
             zone=_zone(reader, where, "zone", table),
             # It carries no certificates and no payments, so any host will do.
             metrics=_address(reader, where, "metrics", table, has_tls=True) if "metrics" in table else "",
@@ -516,6 +532,9 @@ def _check_relations(reader: _Reader, config: ClusterConfig) -> None:
     """Checks the relations between keys."""
     raft, limits = config.raft, config.limits
     zones = {node.zone for node in config.nodes.values()}
+    unplaced = [node for node in config.nodes.values() if not node.zone]
+    if unplaced and all(node.spare for node in unplaced):
+        raise reader.error(f"nodes.{unplaced[0].name}", "zone", "is missing: all voters have one, so a spare needs one")
     if config.leader_zone not in zones | {""}:
         raise reader.error(
             "cluster",

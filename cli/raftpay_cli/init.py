@@ -24,6 +24,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 @click.option(
     "--node", "nodes", required=True, multiple=True, metavar="NAME=HOST", help="A node, and where it is reached."
 )
+@click.option("--spare", "spares", multiple=True, metavar="NAME=HOST", help="A further node that replaces a dead one.")
 @click.option(
     "--folder", type=click.Path(path_type=Path, file_okay=False), help="A new folder.  [default: ./ID, or ./ID-standby]"
 )
@@ -44,6 +45,7 @@ def init(
     standby_of: Path | None,
     identity: Path | None,
     nodes: tuple[str, ...],
+    spares: tuple[str, ...],
     folder: Path | None,
     peer_port: int,
     client_port: int,
@@ -69,12 +71,7 @@ def init(
         raise click.UsageError("--identity is for a standby: add --standby-of FILE")
     elif cluster_id is None:
         raise click.UsageError("give --cluster ID for a new cluster, or --standby-of FILE for a standby")
-    hosts = {}
-    for node in nodes:
-        name, is_given, host = node.partition("=")
-        if not is_given or not host or name in hosts:
-            raise click.UsageError(f"--node {node}: expected NAME=HOST, such as n1=host1, each name once")
-        hosts[name] = host
+    hosts = named_hosts({"--node": nodes, "--spare": spares})
     directory = folder or Path(cluster_id if first is None else f"{cluster_id}-standby")
     made = make_cluster(
         directory,
@@ -83,6 +80,7 @@ def init(
         peer_port=peer_port,
         client_port=client_port,
         metrics_port=metrics_port,
+        spares=list(hosts)[len(nodes) :],
         standby_of=None if first is None else inherit(first, identity),
     )
     settings.settle(f"made {directory}.")
@@ -104,6 +102,18 @@ def init(
         say(f"Do not bootstrap a standby. See that it follows: raftpay standby status --config {config}")
         say("Give gateways, relays and other clients the addresses of both clusters.")
     return ExitCode.OK
+
+
+def named_hosts(given: dict[str, tuple[str, ...]]) -> dict[str, str]:
+    """The hosts by their nodes' names. given: the values of each option."""
+    hosts = {}
+    for option, nodes in given.items():
+        for node in nodes:
+            name, is_given, host = node.partition("=")
+            if not is_given or not host or name in hosts:
+                raise click.UsageError(f"{option} {node}: expected NAME=HOST, such as n1=host1, each name once")
+            hosts[name] = host
+    return hosts
 
 
 def _restore_command(directory: Path, backup: BackupConfig) -> str:

@@ -36,6 +36,7 @@ EXIT_CODES: Final = {
 
 @click.command(cls=Command)
 @click.option("--nodes", type=click.Choice(["3", "5"]), help="Size of a new cluster.  [default: 3]")
+@click.option("--spares", type=click.IntRange(0, 2), help="Further nodes that replace a dead voter.  [default: 0]")
 @data_option
 @click.option(
     "--base-port",
@@ -57,6 +58,7 @@ def up(
     settings: Settings,
     *,
     nodes: str | None,
+    spares: int | None,
     data: Path | None,
     base_port: int | None,
     found: bool,
@@ -78,7 +80,9 @@ def up(
     """
     directory = settings.directory(data)
     _check_not_running(directory)
-    cluster = LocalCluster(directory, nodes=int(nodes) if nodes else None, base_port=base_port, is_new=found)
+    cluster = LocalCluster(
+        directory, nodes=int(nodes) if nodes else None, spares=spares, base_port=base_port, is_new=found
+    )
     if detach:
         return _detach(
             settings, cluster, [f"--lineage={lineage}", *([f"--http-port={http_port}"] if http_port else [])]
@@ -126,10 +130,12 @@ def _check_not_running(directory: Path) -> None:
 
 
 def _show_ready(settings: Settings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None]) -> None:
+    status = cluster.probe(leader)
+    spares = [] if status is None else [peer.name for peer in status.peers if peer.is_spare]
     nodes: list[dict[str, Any]] = [  # Any: whatever JSON can represent
         {
             "name": node.name,
-            "role": "leader" if node.name == leader else "follower",
+            "role": "leader" if node.name == leader else "spare" if node.name in spares else "follower",
             "client": node.client,
             "peer": node.peer,
             "metrics": f"http://{node.metrics}/metrics" if node.metrics else None,

@@ -51,14 +51,36 @@ class Admin(Core):
         """Return the members of the cluster as a node sees them: the node at `address`, or a live one."""
         return await self._ask(Operations.members, Request(), **aim)
 
-    async def add_member(self, name: str, *, peer: str, client: str, deadline_s: float | None = None) -> int:
+    async def add_member(
+        self,
+        name: str,
+        *,
+        peer: str,
+        client: str,
+        is_spare: bool = False,
+        zone: str = "",
+        replaces: str = "",
+        deadline_s: float | None = None,
+    ) -> int:
         """Add a node, with its two addresses. It receives the log, and votes once it has caught up.
 
+        is_spare: it votes only in place of a voter that is gone. zone: where it stands.
+        replaces: it takes the place of this member, voter or spare, which the cluster then removes.
         Returns the index of the log entry.
 
         If it may have happened, it is not retried but raises OutcomeUnknown: look at the members.
         """
-        return (await self._ask(Operations.add_member, rows.NewMember(name, peer, client), deadline_s=deadline_s)).index
+        asked = rows.PlacedMember(name, peer, client, is_spare, zone, replaces)
+        if not (is_spare or zone or replaces):
+            asked = cast(rows.PlacedMember, rows.NewMember(name, peer, client))
+        return (await self._ask(Operations.add_member, asked, deadline_s=deadline_s)).index
+
+    async def pause_automation(self, seconds: float, reason: str = "", *, deadline_s: float | None = None) -> None:
+        """Let no spare replace a voter for so long, at most 7 days; 0 ends the pause. Payments go on.
+
+        A standby learns of it only through the log. `raftpay maintenance` also tells it through the backup target.
+        """
+        await self._ask(Operations.pause_automation, rows.Pause(seconds, reason), deadline_s=deadline_s)
 
     async def remove_member(self, name: str, *, deadline_s: float | None = None) -> int:
         """Remove a node, alive or dead; a leader hands over first. Returns and raises the same as add_member."""

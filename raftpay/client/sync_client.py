@@ -219,6 +219,7 @@ class Client:
     indicators = _blocking(AsyncClient.indicators)
     members = _blocking(AsyncClient.members)
     add_member = _blocking(AsyncClient.add_member)
+    pause_automation = _blocking(AsyncClient.pause_automation)
     remove_member = _blocking(AsyncClient.remove_member)
     hand_over = _blocking(AsyncClient.hand_over)
     opening = _blocking(AsyncClient.opening)

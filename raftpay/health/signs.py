@@ -100,7 +100,7 @@ def unreadiness(status: NodeStatus, *, is_current: bool, is_leader_refusing: boo
     """
     if not status.members_index:
         return "it belongs to no cluster yet"
-    if not status.is_voter:
+    if not status.is_voter and not status.is_spare:
         return "it does not vote yet"
     if status.leader is None:
         return "it knows no leader"

@@ -100,7 +100,7 @@ class LocalCluster:
             cluster.kill(cluster.wait_leader())
 
     directory: created if it does not exist.
-    nodes: 3 or 5 for a new cluster; None: as in the existing file, or 3.
+    nodes: 3 or 5 for a new cluster; None: as in the existing file, or 3. spares: further nodes; likewise, or 0.
     base_port: peers listen on base_port + 1 …, clients connect to base_port + 101 …; None: any free ports.
     settings: TOML sections appended to a new cluster.toml, such as "[raft]\\nheartbeat_s = 0.1".
     is_new: found the cluster even if its cluster.toml existed before.
@@ -112,6 +112,7 @@ class LocalCluster:
         directory: Path | str,
         *,
         nodes: int | None = None,
+        spares: int | None = None,
         base_port: int | None = None,
         settings: str = "",
         is_new: bool = False,
@@ -120,7 +121,7 @@ class LocalCluster:
         self.directory = Path(directory).absolute()
         self._environment = environment or {}
         self._is_new = is_new
-        self._wanted_nodes = nodes
+        self._wanted_nodes, self._wanted_spares = nodes, spares
         self._wanted_base_port = base_port
         self._settings = settings
         # Held while the directory is ours; None before `open` and after the end.
@@ -417,11 +418,12 @@ class LocalCluster:
 
     def _load_or_make(self) -> ClusterConfig:
         if not self.config_path.exists():
-            nodes = self._wanted_nodes or 3
+            cluster_id, spares = f"local-{secrets.token_hex(4)}", self._wanted_spares or 0
+            nodes = (self._wanted_nodes or 3) + spares
             ports = free_pairs(nodes) if self._wanted_base_port is None else fixed_ports(self._wanted_base_port, nodes)
             # Not derived from the base port, where they might take the ports of the next cluster.
             metrics_ports = [port for port in free_ports(3 * nodes) if all(port not in pair for pair in ports)]
-            text = render_local(cluster_id=f"local-{secrets.token_hex(4)}", ports=ports, metrics_ports=metrics_ports)
+            text = render_local(cluster_id=cluster_id, ports=ports, metrics_ports=metrics_ports, spares=spares)
             text += f"\n{self._settings}\n" if self._settings else ""
             draft = self.config_path.with_suffix(".new")
             with open(draft, "w", opener=create_owned) as file:
@@ -432,11 +434,13 @@ class LocalCluster:
         elif self._is_new:
             os.close(create_owned(self._new_path, os.O_WRONLY))
         config = load(self.config_path)
-        if self._wanted_nodes not in (None, len(config.nodes)):
-            raise ConfigError(
-                f"{self.config_path} has {len(config.nodes)} nodes, not {self._wanted_nodes}: "
-                "a cluster keeps its size; choose another directory for a new one"
-            )
+        sizes = {"nodes": len(config.nodes) - len(config.spares), "spares": len(config.spares)}
+        for what, wanted in (("nodes", self._wanted_nodes), ("spares", self._wanted_spares)):
+            if wanted not in (None, sizes[what]):
+                raise ConfigError(
+                    f"{self.config_path} has {sizes[what]} {what}, not {wanted}: "
+                    "a cluster keeps its size; choose another directory for a new one"
+                )
         if self._wanted_base_port is not None:
             self._check_base_port(config, self._wanted_base_port)
         return config

@@ -53,6 +53,9 @@ from raftpay.operations.status import UsageInfo as UsageInfo
 # number of seconds: the answer may lack only writes that were answered less than so long before.
 Read = Literal["linearizable", "local"] | Annotated[float, Meta(ge=0)]
 
+PAUSE_S_MAX: Final = 7 * 86_400
+PAUSE_REASON_LENGTH_MAX: Final = 80
+
 # What one event came to: a number of its result enum.
 ResultNumber = Annotated[int, Meta(ge=0, le=255)]
 # Of a write that is no batch: its time and its result.
@@ -199,6 +202,21 @@ class NewMember(Request, frozen=True):
     client: str
 
 
+class PlacedMember(NewMember, frozen=True):
+    """replaces: the member whose place it takes. Nodes of 0.3.0 reject these fields, even if they are empty."""
+
+    is_spare: bool = False
+    zone: str = ""
+    replaces: str = ""
+
+
+class Pause(Request, frozen=True):
+    """seconds: from now; 0 ends the pause."""
+
+    seconds: Annotated[float, Meta(ge=0, le=PAUSE_S_MAX)]
+    reason: Annotated[str, Meta(max_length=PAUSE_REASON_LENGTH_MAX)] = ""
+
+
 class OldMember(Request, frozen=True):
     name: str
 
@@ -296,7 +314,9 @@ class StateDigest(Struct, frozen=True):
 class MemberInfo(Struct, frozen=True):
     """A member of the cluster. peer, client: its addresses. connected, match_index: as seen by the node that was asked.
 
-    is_voter: whether it counts for majorities; if not, it is a learner. zone: from that node's cluster file, or "".
+    is_voter: whether it counts for majorities; if not, it is a spare (is_spare) or a learner. zone: "" for none.
+    replaces: the member whose place it is about to take. replaced_by: the spare that took its vote when it was gone.
+    command_version: the newest that it could apply when it was last seen; 0 if unknown.
     sickness: in what it did clearly worse than the others in the last second, or "".
     """
 
@@ -307,6 +327,10 @@ class MemberInfo(Struct, frozen=True):
     connected: bool
     match_index: int | None
     zone: str = ""
+    is_spare: bool = False
+    replaces: str = ""
+    replaced_by: str = ""
+    command_version: int = 0
     sickness: str = ""
 
 
@@ -479,8 +503,15 @@ class Operations:
         LostEvents, tuple[int, bytes], Role.ADMIN, "Brings back lost events. Needs all other roles too.", look_at=None
     )
     admit_writes = Write(Request, Outcome, Role.ADMIN, "Lets gateways write again after a loss.", look_at=None)
+    pause_automation = Write(
+        Pause, Outcome, Role.ADMIN, "Holds back automatic steps for a time, for maintenance.", look_at="the status"
+    )
     add_member = Write(
-        NewMember, MembersChanged, Role.ADMIN, "Adds a node, which votes once it has caught up.", look_at="the members"
+        PlacedMember,
+        MembersChanged,
+        Role.ADMIN,
+        "Adds a node, which votes once it has caught up.",
+        look_at="the members",
     )
     remove_member = Write(
         OldMember, MembersChanged, Role.ADMIN, "Removes a node, alive or dead.", look_at="the members"

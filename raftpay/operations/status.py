@@ -11,7 +11,7 @@ class PeerInfo(Struct, frozen=True):
     """Another node, as seen by the one that was asked. match_index: how far its log is known to agree.
 
     clock_offset_s: how far its clock is ahead of the cluster's time; None if the node that was asked has not led.
-    is_voter: whether its vote and its acknowledgements count; if not, it is a learner.
+    is_voter: whether its vote and its acknowledgements count; if not, it is a spare or a learner.
     """
 
     name: str
@@ -19,6 +19,24 @@ class PeerInfo(Struct, frozen=True):
     match_index: int | None = None
     is_voter: bool = True
     clock_offset_s: float | None = None
+    is_spare: bool = False
+
+
+class PauseInfo(Struct, frozen=True):
+    """A pause of automatic steps, for maintenance. until_ns: by the cluster's clock. by: "" without TLS."""
+
+    until_ns: int
+    left_s: float
+    by: str
+    reason: str
+
+
+class AutomaticStep(Struct, frozen=True, order=True):
+    """Something that the cluster did unasked, such as `promote_spare n4`. evidence: why, in words."""
+
+    time_ns: int
+    step: str
+    evidence: str
 
 
 class ScrubInfo(Struct, kw_only=True):
@@ -60,7 +78,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
 
     leader, leader_address: the name and client address of the leader, as far as this node knows.
     is_ready: whether it leads and serves; writes are taken if the ledger is open (`epoch`). is_voter: whether it counts
-        for majorities; if not, it is a learner or no member.
+        for majorities; if not, it is a spare (is_spare), a learner or no member.
     snapshot_index: the last entry in the newest snapshot on its disk; 0 for none.
     command_version: of new log entries: the newest that every member can apply.
     members_index: of the entry with the current members; 0 while the node knows none, because it is new or being
@@ -79,6 +97,9 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     usage: None from a node of an older release. relays: the endpoints that relays have reported.
     restored_to: the option with which a restore to an earlier point filled its disk, such as "--before ID"; or "".
     is_disk_full: its journal has no room but its reserve.
+    ancestors: as in Welcome.
+    pause: the one in force, if any. automatic: the latest steps that the cluster took unasked, the oldest first.
+    replacement: from a leader with spares: when a silent voter will be replaced, or why not; otherwise "".
     failed_entry: the log entry at which its last run stopped, and why, until it is past that; or "".
     """
 
@@ -123,6 +144,11 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     failed_entry: str = ""
     is_disk_full: bool = False
     expiring_clients: list[ExpiringClient] = []
+    ancestors: tuple[int, ...] = ()
+    is_spare: bool = False
+    pause: PauseInfo | None = None
+    automatic: list[AutomaticStep] = []
+    replacement: str = ""
     data_directory: str
     pid: int
 

@@ -7,7 +7,7 @@ import ipaddress
 import json
 import shutil
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -60,6 +60,8 @@ def inherit(first: ClusterConfig, identity: Path | None) -> Inherited:
     )
     tls = [] if first.tls is None else ["", "[tls]", f'client = "{first.tls.client}"']
     head = tls if first.step_aside else ["step_aside = false", *tls]
+    if "replace_after_s" in document["cluster"]:
+        head = [f"replace_after_s = {first.replace_after_s}", *head]
     addresses = {address for node in first.nodes.values() for address in (node.peer, node.client)}
     return Inherited(head, sections, addresses, keys, _certificates(first))
 
@@ -107,6 +109,7 @@ def make_cluster(
     client_port: int = CLIENT_PORT,
     metrics_port: int = 0,
     standby_of: Inherited | None = None,
+    spares: Container[str] = (),
 ) -> dict[str, Path]:
     """Make a new cluster's files in a new folder; returns what is to be copied to the host of each node.
 
@@ -114,7 +117,8 @@ def make_cluster(
     the next ports. metrics_port: 0 for none. Raises ConfigError where they make no cluster, or the folder exists.
     """
     inherited = standby_of or Inherited(["", "[tls]"], "", set(), {}, {})
-    text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.head) + inherited.sections
+    text = _render(cluster_id, hosts, (peer_port, client_port, metrics_port), inherited.head, spares)
+    text += inherited.sections
     config = parse(text, folder / "cluster.toml")
     for node in config.nodes.values():
         if taken := inherited.addresses & {node.peer, node.client}:
@@ -165,7 +169,9 @@ def _copy(files: Mapping[str, Path], folder: Path) -> None:
         shutil.copy(source, folder / name)
 
 
-def _render(cluster_id: str, hosts: Mapping[str, str], ports: tuple[int, int, int], head: list[str]) -> str:
+def _render(
+    cluster_id: str, hosts: Mapping[str, str], ports: tuple[int, int, int], head: list[str], spares: Container[str]
+) -> str:
     peer_port, client_port, metrics_port = ports
     lines = [
         "# Made by `raftpay init`, the same on every host. cluster.example.toml explains all other keys.",
@@ -187,7 +193,7 @@ def _render(cluster_id: str, hosts: Mapping[str, str], ports: tuple[int, int, in
             lines += [f'peer_listen = "{every}:{peer}"', f'client_listen = "{every}:{client}"']
         if metrics_port:
             lines += [f'metrics = "{shown if is_loopback(host) else every}:{metrics_port + offset}"']
-        lines += [f'data = "data-{name}"']
+        lines += [f'data = "data-{name}"', *(["spare = true"] if name in spares else [])]
     return "\n".join(lines) + "\n"
 
 

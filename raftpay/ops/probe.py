@@ -76,7 +76,8 @@ def doubt_of(address: str, *, timeout_s: float, certificate: Path | None = None)
         if status is None:
             return _SILENT
         # A follower answers a linearizable read once it has applied everything that the leader has committed.
-        is_current = status.is_voter and is_serving(address, timeout_s=timeout_s, certificate=certificate)
+        is_member = status.is_voter or status.is_spare
+        is_current = is_member and is_serving(address, timeout_s=timeout_s, certificate=certificate)
     except ProtocolError as error:
         return str(error)
     why = unreadiness(status, is_current=is_current)

@@ -111,6 +111,11 @@ class Clocks:
             )
         return steady_ns + self._agreed
 
+    @property
+    def agreed_ns(self) -> int | None:
+        """The cluster's time, on a follower too; None while it is not known."""
+        return None if self._agreed is None else self._steady_ns() + self._agreed
+
     def offsets_ns(self) -> dict[str, int]:
         """How far each known clock is ahead of the cluster's time; empty while that is not known."""
         if self._agreed is None:

@@ -48,6 +48,7 @@ from raftpay.raft.options import RaftOptions
 from raftpay.raft.reads import ReadDone, Reads
 from raftpay.raft.replication import Replication
 from raftpay.raft.snapshots import Snapshots
+from raftpay.raft.spares import Spares
 from raftpay.raft.stock_engine import CANDIDATE, FOLLOWER, LEADER, StockEngine
 from raftpay.storage.snapshots import SnapshotInfo
 
@@ -99,11 +100,12 @@ class Engine:
         self.reads = Reads(first_number=rng.getrandbits(48))
         self.elections = Elections(self.stock, log, self.membership, self.reads, rng)
         self.replication = Replication(options, log, self.stock, self.membership)
-        self.changes = MemberChanges(log, self.stock, self.membership, self.replication, self._add)
         self.following = Following(log, self.stock)
         self.full_disks = FullDisks(options.name, log.journal, self.stock, self.membership)
         self.applier = Applier(log, self.stock, prepare, apply)
         self.notes = Notes(options, self.membership, clock_ns)
+        self.spares = Spares(options, self.membership, self.notes.clocks)
+        self.changes = MemberChanges(log, self.stock, self.membership, self.replication, self._add, spares=self.spares)
         self.foundation = Foundation(
             options, log, self.membership, send=send, on_members=self._check_members, on_renewed=on_renewed
         )
@@ -416,6 +418,7 @@ class Engine:
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
         if self.elections.is_followed_by(peer, reply.term):
             progress = self.replication.followers[peer]
+            progress.heard_s = now()
             progress.confirmed_round = max(progress.confirmed_round, reply.round)
             self.full_disks.told(peer, is_full=reply.is_full)
             if reply.sent_us:  # 0 if it answers entries, or a part of them (`receiving`): no time to measure.

@@ -10,7 +10,15 @@ from collections.abc import Callable, Iterable
 
 from raftpay.errors import DiskFullError, MembershipError
 from raftpay.raft.log import RaftLog
-from raftpay.raft.members import FOUNDING_INDEX, Members, decode_members, encode_members, founded, founding_id
+from raftpay.raft.members import (
+    FOUNDING_INDEX,
+    SPARES_VERSION,
+    Members,
+    decode_members,
+    encode_members,
+    founded,
+    founding_id,
+)
 from raftpay.raft.membership import Membership
 from raftpay.raft.messages import Founding, Hello
 from raftpay.raft.options import RaftOptions
@@ -67,7 +75,11 @@ class Foundation:
                 f"{name} cannot reach {', '.join(self.awaited)}: all initial members must be up for a bootstrap",
                 is_passing=True,
             )
-        self._begin_with(founded(expected, hellos, self._options.clients))
+        members = founded(expected, hellos, self._options.clients, self._options.spares)
+        older = [other for other, member in members.items() if member.command_version < SPARES_VERSION]
+        if older and any(member.is_spare for member in members.values()):
+            raise MembershipError(f"spares need command version {SPARES_VERSION}: upgrade {', '.join(older)} first")
+        self._begin_with(members)
         return True
 
     def _begin_with(self, members: Members) -> None:

@@ -83,7 +83,7 @@ class Handover:
         """Hand over to a follower that has everything, at best a healthy and preferred one. Returns whether another
         node leads now.
         """
-        others, preferred = self._engine.membership.other_voters, self._engine.options.preferred_leaders
+        others, preferred = self._engine.membership.other_voters, self._engine.membership.preferred_leaders
         ranked = sorted(others, key=lambda name: (name in self._unfit, name not in preferred))
         return await self.to_one_of(ranked, timeout_s)
 
@@ -95,6 +95,8 @@ class Handover:
         members = engine.membership.members
         if name not in members:
             raise MembershipError(f"{name} is not a member; the members are {', '.join(members)}")
+        if members[name].is_spare:
+            raise MembershipError(f"{name} is a spare: it has no vote, so it cannot lead")
         if not members[name].is_voter:
             raise MembershipError(f"{name} is a learner: it can lead once it has caught up and votes")
         if name != engine.options.name and name not in engine.stock.reached:
@@ -156,6 +158,13 @@ class Handover:
         self.look_at_clock()
         self.look_at_books()
         self.look_at_preference()
+        self.look_at_replacement()
+
+    def look_at_replacement(self) -> None:
+        """Hand over if another member has taken this node's place: only the next leader can take its vote."""
+        if self._engine.membership.is_spare and not self.is_pending and now() >= self._next_s:
+            self._next_s = now() + _CANNOT_SERVE_EVERY_S
+            self._moving = asyncio.create_task(self._to_preferred(self._engine.membership.other_voters))
 
     def look_at_clock(self) -> None:
         """Hand over to a node whose clock is right, if this node's is wrong."""
@@ -199,7 +208,7 @@ class Handover:
             return
         near = self._successors(_LACKING_MAX + engine.last_index - engine.commit_index)
         able = [other for other in better if other in near and not engine.notes.clocks.is_off(other)]
-        able.sort(key=lambda other: (other in self._unfit, other not in engine.options.preferred_leaders))
+        able.sort(key=lambda other: (other in self._unfit, other not in engine.membership.preferred_leaders))
         sickness = survey.sickness(name)
         if able:
             slow_s = round_trip_s if sickness == SLOW_LINKS else 0.0
@@ -237,7 +246,7 @@ class Handover:
 
     def look_at_preference(self) -> None:
         """Hand over to a preferred node after a calm time: every voter is there and well, and so is the cluster."""
-        engine, preferred = self._engine, self._engine.options.preferred_leaders
+        engine, preferred = self._engine, self._engine.membership.preferred_leaders
         if not preferred or engine.options.name in preferred:
             return
         well = [name for name in self._successors(_LACKING_MAX) if not engine.notes.clocks.is_off(name)]

@@ -2,6 +2,10 @@
 
 An operator adds and removes members. The leader itself makes a replaced disk start over as a learner, and a learner
 vote once it has caught up. members.py has the rules for a single configuration.
+
+A replacement is two changes: the new member gets a vote, then the old one loses its own. So there are never fewer
+voters than before. The first change marks the old member, and any later leader makes the second. spares.py decides when
+a spare replaces a voter unasked. That voter stays a member; one that an operator has replaced is removed.
 """
 
 import contextlib
@@ -13,9 +17,23 @@ from raftpay.raft.applying import Done
 from raftpay.raft.determinism import now
 from raftpay.raft.entries import MEMBERS
 from raftpay.raft.log import RaftLog
-from raftpay.raft.members import Members, as_met, encode_members, voters, with_member, with_voter, without_member
+from raftpay.raft.members import (
+    SPARES_VERSION,
+    Member,
+    Members,
+    as_met,
+    encode_members,
+    seats,
+    swapped,
+    voters,
+    with_member,
+    with_voter,
+    without_member,
+    without_vote,
+)
 from raftpay.raft.membership import Membership
 from raftpay.raft.replication import Replication
+from raftpay.raft.spares import Spares
 from raftpay.raft.stock_engine import StockEngine
 
 
@@ -37,13 +55,16 @@ class MemberChanges:
         membership: Membership,
         replication: Replication,
         append: Callable[[bytes, Done], object],
+        *,
+        spares: Spares,
     ) -> None:
         self._log, self._stock, self._membership, self._replication = log, stock, membership, replication
-        self._append = append
+        self._append, self._spares = append, spares
         self._rounds: dict[str, Round] = {}
 
     def begin_term(self) -> None:
         self._rounds.clear()
+        self._spares.begin_term()
 
     @property
     def is_under_way(self) -> bool:
@@ -52,12 +73,12 @@ class MemberChanges:
 
     # ---- by an operator
 
-    def add(self, name: str, *, peer: str, client: str, done: Done) -> None:
-        """Add a node, first as a learner; it votes once it has caught up. done: as for `Engine.propose`.
+    def add(self, name: str, new: Member, done: Done) -> None:
+        """Add a node. Unless it is a spare, it votes once it has caught up. done: as for `Engine.propose`.
 
         Raises NotLeaderError, MembershipError or DiskFullError with nothing written.
         """
-        self._change(lambda members: with_member(members, name, peer=peer, client=client), done)
+        self._change(lambda members: self._with(members, name, new), done)
 
     def remove(self, name: str, done: Done) -> None:
         """Remove a node, but not this one: hand over leadership first. done, errors: as for `add`."""
@@ -69,6 +90,17 @@ class MemberChanges:
         if self.is_under_way:
             raise MembershipError("another membership change is in progress; try again soon", is_passing=True)
         self._append(MEMBERS + encode_members(change(self._membership.members)), done)
+
+    def _with(self, members: Members, name: str, new: Member) -> Members:
+        membership = self._membership
+        if (new.is_spare or new.zone) and membership.command_version < SPARES_VERSION:
+            raise MembershipError(
+                f"spares, zones of new members and `member replace` need command version {SPARES_VERSION}, and the "
+                f"cluster has {membership.command_version}. Finish the upgrade, or use `member add` and `member remove`"
+            )
+        if new.is_spare and not new.zone and all(map(membership.zone_of, members)):
+            raise MembershipError(f"all members have a zone, so {name} needs one too: add --zone")
+        return with_member(members, name, new)
 
     def _without(self, members: Members, name: str) -> Members:
         """Raises MembershipError if no working majority would be left."""
@@ -90,6 +122,9 @@ class MemberChanges:
             [name for name in voters(members) if name in met and met[name].incarnation == members[name].incarnation]
         )
 
+    def _if_committable(self, members: Members) -> Members | None:
+        return members if self._reached_voters(members) > len(voters(members)) // 2 else None
+
     # ---- by the leader itself
 
     def tick(self) -> None:
@@ -102,20 +137,50 @@ class MemberChanges:
                 self._append(MEMBERS + encode_members(members), lambda _result, _error: None)
 
     def _next(self) -> Members | None:
-        """The configuration to propose now; None if nothing needs to change. At most one member differs."""
+        """The configuration to propose now; None if nothing needs to change. At most one voter differs."""
         members, met = self._membership.members, self._membership.in_touch()
         if self._stock.leader is not None and self._membership.is_learner:
             return with_voter(members, self._stock.leader)  # It was elected, so it has everything.
         changed = as_met(members, met)
         if changed is not None:
             # A change that could not be committed would also lock out a lost disk that comes back.
-            return changed if self._reached_voters(changed) > len(voters(changed)) // 2 else None
+            return self._if_committable(changed)
         for name, member in members.items():
             if member.is_voter or member.incarnation == 0 or name not in self._membership.heard:
                 self._rounds.pop(name, None)
-            elif self._has_caught_up(name, self._log.journal.last_index, now()):
+            elif not member.is_spare and self._is_fit_to_vote(name):
                 return with_voter(members, name)
+        if replaced := [name for name, member in members.items() if member.is_voter and member.is_spare]:
+            return self._demoted(members, replaced[0])
+        return self._as_asked(members) or self._spares.look(
+            self._replication.followers, self._stock.commit_index, now()
+        )
+
+    def _demoted(self, members: Members, name: str) -> Members | None:
+        """A leader hands over first (handover.py). A disk that was lost since the first change is refilled first."""
+        if name == self._stock.leader or not all(members[other].is_voter for other in seats(members)):
+            return None
+        return self._if_committable(without_vote(members, name))
+
+    def _as_asked(self, members: Members) -> Members | None:
+        """The next step of a replacement that an operator has asked for. A spare's successor stays a spare."""
+        for name, member in members.items():
+            if not member.replaces or (member.is_spare and not self._is_fit_to_vote(name)):
+                continue
+            if member.is_spare and not members[member.replaces].is_spare:
+                return swapped(members, old=member.replaces, new=name)
+            with contextlib.suppress(MembershipError):  # Until enough voters are back.
+                return self._without(members, member.replaces)
         return None
+
+    def _is_fit_to_vote(self, name: str) -> bool:
+        membership = self._membership
+        is_too_old = membership.members[name].command_version < membership.command_version
+        return (
+            name in membership.heard
+            and not is_too_old
+            and self._has_caught_up(name, self._log.journal.last_index, now())
+        )
 
     def _has_caught_up(self, name: str, last_index: int, now_s: float) -> bool:
         """Whether a learner receives new entries within an election timeout, apart from its network delay.

@@ -1,7 +1,7 @@
 """Who belongs to the group: the configurations in the log, and the rules for the next one (Raft thesis chapter 4).
 
 A configuration is an entry that lists all members. The last one in the log is in force, committed or not (thesis 4.1;
-S23: stock forgets an uncommitted one on restart). Each differs from the previous one in one member, so that any
+S23: stock forgets an uncommitted one on restart). Each differs from the previous one in one voter, so that any
 majority of one overlaps any majority of the other. The next is proposed only when the last has been applied (S10: stock
 lets several overlap).
 
@@ -12,11 +12,12 @@ names only: no sockets, no clock, no PySyncObj.
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from raftpay.errors import MembershipError, ProtocolError
 from raftpay.raft.messages import Hello
@@ -26,12 +27,25 @@ FOUNDING_INDEX: Final = 1
 VOTERS_MAX: Final = 7
 # With one voter left, losing one disk would lose money.
 VOTERS_MIN: Final = 2
+# The first command version whose nodes know spares. An older leader would give them a vote.
+SPARES_VERSION: Final = 5
+
+
+class Replaced(Struct, frozen=True, array_like=True):
+    """by: the spare that took a member's vote. time_ns: by the cluster's clock. evidence: why, in words."""
+
+    by: str
+    time_ns: int
+    evidence: str
 
 
 class Member(Struct, frozen=True, array_like=True):
     """peer, client: addresses "host:port". is_voter: False for a learner, which gets the log but is not counted.
 
     incarnation: of its data directory; 0 until it has been met. command_version: the newest that it can apply.
+    is_spare: it is not to vote. If it still does, it has been replaced, and the next change takes its vote.
+    zone: as given when it was added. replaces: the member whose place it takes, and that is then removed.
+    replaced: how it became a spare, unless an operator made it one.
     """
 
     peer: str
@@ -39,6 +53,10 @@ class Member(Struct, frozen=True, array_like=True):
     is_voter: bool
     incarnation: int
     command_version: int
+    is_spare: bool = False
+    zone: str = ""
+    replaces: str = ""
+    replaced: Replaced | None = None
 
 
 Members = Mapping[str, Member]
@@ -47,7 +65,9 @@ _decoder = msgspec.msgpack.Decoder(dict[str, Member])
 
 
 def encode_members(members: Members) -> bytes:
-    return msgspec.msgpack.encode(dict(sorted(members.items())))
+    """A member without the newer fields has the same bytes in every release: the bootstrap id is their hash."""
+    rows = {name: msgspec.structs.astuple(member) for name, member in sorted(members.items())}
+    return msgspec.msgpack.encode({name: row if any(row[5:]) else row[:5] for name, row in rows.items()})
 
 
 def founding_id(founding: bytes) -> int:
@@ -108,20 +128,42 @@ def voters(members: Members) -> list[str]:
     return [name for name, member in members.items() if member.is_voter]
 
 
-def with_member(members: Members, name: str, *, peer: str, client: str) -> Members:
-    """The configuration with one more member, a learner at first. Raises MembershipError."""
+def seats(members: Members) -> list[str]:
+    """Those that are meant to vote: the voters that have not been replaced, and the learners that have been met."""
+    return [name for name, member in members.items() if member.incarnation and not member.is_spare]
+
+
+def newcomer(peer: str, client: str, *, is_spare: bool = False, zone: str = "", replaces: str = "") -> Member:
+    """A member that has not been met. One that replaces another is a spare until it has caught up."""
+    return Member(peer, client, False, 0, 0, is_spare or bool(replaces), zone, replaces)
+
+
+def with_member(members: Members, name: str, new: Member) -> Members:
+    """The configuration with one more member. Raises MembershipError."""
     if name in members:
         raise MembershipError(
             f"{name} is already a member, at {members[name].peer}. To move it to another address, change the cluster "
             "files; to give it an empty disk, run `raftpay node rebuild` on it"
         )
     taken = {address: other for other, member in members.items() for address in (member.peer, member.client)}
-    for address in (peer, client):
+    for address in (new.peer, new.client):
         if address in taken:
             raise MembershipError(f"{address} belongs to {taken[address]}; {name} needs addresses of its own")
-    if len(members) >= VOTERS_MAX:
+    if new.replaces:
+        _check_replaceable(members, new.replaces)
+    elif len(members) >= VOTERS_MAX:
         raise MembershipError(f"there are {len(members)} members, and {VOTERS_MAX} is the maximum; remove one first")
-    return {**members, name: Member(peer, client, is_voter=False, incarnation=0, command_version=0)}
+    return {**members, name: new}
+
+
+def _check_replaceable(members: Members, old: str) -> None:
+    if old not in members:
+        raise MembershipError(f"{old} is not a member; the members are {', '.join(members)}")
+    for name, member in members.items():
+        if member.replaces and old in (name, member.replaces):
+            raise MembershipError(
+                f"{name} is about to replace {member.replaces}: start it, or run `raftpay member remove {name}`"
+            )
 
 
 def without_member(members: Members, name: str) -> Members:
@@ -129,9 +171,12 @@ def without_member(members: Members, name: str) -> Members:
     if name not in members:
         raise MembershipError(f"{name} is not a member; the members are {', '.join(members)}")
     left = {other: member for other, member in members.items() if other != name}
-    if len(voters(left)) < VOTERS_MIN:
+    for other, member in left.items():
+        if member.replaces == name:
+            left[other] = replace(member, replaces="", is_spare=member.is_spare and members[name].is_spare)
+    if (count := len({*voters(left)} & {*seats(left)})) < VOTERS_MIN:
         raise MembershipError(
-            f"without {name} there would be {len(voters(left))} voter, expected at least {VOTERS_MIN}: "
+            f"without {name} there would be {count} voter, expected at least {VOTERS_MIN}: "
             "add another node first (`raftpay member add`)"
         )
     return left
@@ -147,7 +192,7 @@ def as_met(members: Members, met: Mapping[str, Hello]) -> Members | None:
         if member is None or (member.incarnation, member.command_version) == (hello.incarnation, hello.command_version):
             continue
         is_voter = member.is_voter and member.incarnation == hello.incarnation
-        changed = msgspec.structs.replace(
+        changed = replace(
             member, is_voter=is_voter, incarnation=hello.incarnation, command_version=hello.command_version
         )
         return {**members, name: changed}
@@ -156,16 +201,32 @@ def as_met(members: Members, met: Mapping[str, Hello]) -> Members | None:
 
 def with_voter(members: Members, name: str) -> Members:
     """The configuration in which a learner becomes a voter."""
-    return {**members, name: msgspec.structs.replace(members[name], is_voter=True)}
+    return {**members, name: replace(members[name], is_voter=True)}
 
 
-def founded(founders: Iterable[str], hellos: Mapping[str, Hello], clients: Mapping[str, str]) -> Members:
+def without_vote(members: Members, name: str) -> Members:
+    return {**members, name: replace(members[name], is_voter=False)}
+
+
+def swapped(members: Members, *, old: str, new: str, why: Replaced | None = None) -> Members:
+    """The first half of a replacement: a spare votes, and the old member is marked to lose its vote."""
+    return {
+        **members,
+        new: replace(members[new], is_voter=True, is_spare=False, replaced=None),
+        old: replace(members[old], is_spare=True, replaced=why),
+    }
+
+
+def founded(
+    founders: Iterable[str], hellos: Mapping[str, Hello], clients: Mapping[str, str], spares: Container[str] = ()
+) -> Members:
     """The first configuration: the founders as they described themselves."""
     return {
         name: Member(
             hellos[name].address,
             clients.get(name, ""),
-            is_voter=True,
+            is_voter=name not in spares,
+            is_spare=name in spares,
             incarnation=hellos[name].incarnation,
             command_version=hellos[name].command_version,
         )

@@ -7,7 +7,7 @@ PySyncObj, no messages.
 from collections.abc import Iterable
 
 from raftpay.raft.log import RaftLog
-from raftpay.raft.members import Members, voters
+from raftpay.raft.members import SPARES_VERSION, Members, voters
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello
 from raftpay.raft.options import RaftOptions
 from raftpay.raft.pace import Pace
@@ -51,6 +51,15 @@ class Membership:
     @property
     def other_voters(self) -> list[str]:
         return [name for name in voters(self.members) if name != self._name] if self.members else self.others
+
+    def zone_of(self, name: str) -> str:
+        """Of a member: from the cluster file, or else from when it was added; "" for none."""
+        return self._options.zones.get(name) or self.members[name].zone
+
+    @property
+    def preferred_leaders(self) -> tuple[str, ...]:
+        named, zone = self._options.preferred_leaders, self._options.leader_zone
+        return tuple(name for name in self.members if self.zone_of(name) == zone) if zone else named
 
     def addresses(self, commit_index: int) -> dict[str, str]:
         """Where to dial the others: the members of every configuration that may be in force.
@@ -115,6 +124,9 @@ class Membership:
         voting = voters(self.members)
         met = [member.command_version for member in self.members.values() if member.incarnation]
         self.command_version = min(met, default=0)
+        if any(member.is_spare for member in self.members.values()):
+            # A node that returns with an older release stops at the next command, rather than misread a spare.
+            self.command_version = max(self.command_version, SPARES_VERSION)
         self._voters_count = len(voting)
         self._counts_self = (
             self._name in voting and self.members[self._name].incarnation == self._log.hard_state.incarnation
@@ -139,6 +151,12 @@ class Membership:
         """Whether this node is a member with its present incarnation, and no voter."""
         own = self.members.get(self._name)
         return own is not None and not own.is_voter and own.incarnation == self._log.hard_state.incarnation
+
+    @property
+    def is_spare(self) -> bool:
+        """Whether this node is marked as a spare, with its present incarnation. It may not have lost its vote yet."""
+        own = self.members.get(self._name)
+        return own is not None and own.is_spare and own.incarnation == self._log.hard_state.incarnation
 
     def counts(self, peer: str) -> bool:
         """Whether this peer is a voter with the incarnation that counts."""

@@ -28,7 +28,7 @@ from raftpay.raft.fitness import Fitness
 from raftpay.raft.full_disks import said_of
 from raftpay.raft.handover import Handover
 from raftpay.raft.log import RaftLog
-from raftpay.raft.members import Members
+from raftpay.raft.members import Member, Members
 from raftpay.raft.messages import HeartbeatReply, Hello, Message, Ping, Pong
 from raftpay.raft.notes import Notes
 from raftpay.raft.options import RaftOptions
@@ -132,7 +132,8 @@ class RaftNode:
             snapshots=self.snapshots,
             clock_ns=self._parts.clock_ns,
         )
-        self.pace = self._engine.pace
+        self.pace, self.spares = self._engine.pace, self._engine.spares
+        self.zone_of = self._engine.membership.zone_of
         fitness = Fitness(options.name, options.step_aside_s)
         self.vitals = Monitor(
             options.heartbeat_s / 4,
@@ -281,6 +282,10 @@ class RaftNode:
         return self._engine.membership.counts_self
 
     @property
+    def is_spare(self) -> bool:
+        return self._engine.membership.is_spare and not self.is_voter
+
+    @property
     def command_version(self) -> int:
         """The newest that every member can apply; 0 while no configuration is known."""
         return self._engine.membership.command_version
@@ -376,13 +381,13 @@ class RaftNode:
         """Which founding of the cluster this node belongs to; 0 for none yet."""
         return self._engine.log.founding_id
 
-    async def add_member(self, name: str, *, peer: str, client: str) -> None:
-        """Add a node; returns once that is committed. It starts as a learner, and votes when it has caught up.
+    async def add_member(self, name: str, new: Member) -> None:
+        """Add a node; returns once that is committed. new: from `members.newcomer`.
 
         Raises NotLeaderError, MembershipError or DiskFullError with nothing written; LeadershipLostError: outcome
         unknown.
         """
-        await self._proposed(lambda done: self._engine.changes.add(name, peer=peer, client=client, done=done))
+        await self._proposed(lambda done: self._engine.changes.add(name, new, done))
 
     async def remove_member(self, name: str) -> None:
         """Remove a node; returns once that is committed. Raises like `add_member`. To be removed, a leader hands over
@@ -538,12 +543,13 @@ class RaftNode:
 
     def _members_changed(self) -> None:
         members = self.members
-        learning = [name for name, member in members.items() if not member.is_voter]
+        learning = [name for name, member in members.items() if not member.is_voter and not member.is_spare]
         logger.info(
-            "members=%s learning=%s index=%d",
+            "members=%s learning=%s index=%d spares=%s",
             ",".join(members),
             ",".join(learning) or "none",
             self._engine.membership.index,
+            ",".join(name for name, member in members.items() if member.is_spare) or "none",
         )
         self._transport.set_peers(self.addresses())
 

@@ -14,6 +14,8 @@ class RaftOptions:
         precedence over those in the log, which are for nodes missing from the file.
     listen: where this node listens, if not at its address in `peers`. tls: None if all nodes are on one machine.
     clients: client addresses by name, told to the others. founders: the members of the first configuration.
+    spares: the founders without a vote. replace_after_s: a spare replaces a voter that is silent for so long.
+    zones: by name, from the cluster file. leader_zone: members that were added in this zone are preferred leaders too.
     command_version: the newest that this node can apply.
     election_timeout_min_s, _max_s: a follower that hears nothing for a random time between them stands for election.
     heartbeat_s: how often an idle leader speaks; less than a third of election_timeout_min_s.
@@ -41,6 +43,10 @@ class RaftOptions:
     clients: dict[str, str] = field(default_factory=dict, hash=False)
     founders: tuple[str, ...] = ()
     preferred_leaders: tuple[str, ...] = ()
+    spares: tuple[str, ...] = ()
+    replace_after_s: float = 600.0
+    zones: dict[str, str] = field(default_factory=dict, hash=False)
+    leader_zone: str = ""
     steps_aside: bool = True
     step_aside_s: float = 8.0
     command_version: int = 1

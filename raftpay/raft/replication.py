@@ -35,6 +35,8 @@ class Progress:
     in_flight_bytes: int = 0
     # The highest round that the follower has answered in this term (Raft thesis 6.4: proof of leadership for reads).
     confirmed_round: int = 0
+    # When it last answered a heartbeat; at first, when this leader began to wait for that.
+    heard_s: float = field(default_factory=now)
 
     def reset_connection(self) -> None:
         """Messages in flight may be lost: probe again where the logs agree."""

@@ -49,7 +49,7 @@ class Monitor:
     own: the figures of the last second. on_second: called when they and all timings are renewed.
     commits: from the arrival of a command's oldest request to its result. loop_delays: of each tick.
     round_trips: by peer, of pings and heartbeats, including the time in both processes.
-    refusal: why this node takes no payments although it leads; set by whoever knows.
+    refusal: why this node takes no payments although it leads; set by whoever knows, as is has_seen_target.
     """
 
     def __init__(
@@ -66,6 +66,7 @@ class Monitor:
         self._pinged, self._send, self._asides = pinged, send, asides
         self.own = Vitals()
         self.refusal: Callable[[], str] = lambda: ""
+        self.has_seen_target: Callable[[], bool] = lambda: False
         self.on_second: list[Callable[[], None]] = []
         self.fsyncs, self.commits, self.loop_delays = Timings(), Timings(), Timings()
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)
@@ -145,6 +146,7 @@ class Monitor:
             aside_s=aside_s,
             is_resting=is_resting,
             is_refusing=bool(self.refusal()),
+            has_seen_target=self.has_seen_target(),
         )
         self._begin_second()
         for callback in self.on_second:

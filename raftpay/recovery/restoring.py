@@ -1,6 +1,6 @@
 """Restores books into the empty data directories of a new cluster.
 
-All nodes begin with the same snapshot, which names them as the voters, and belong to a new founding. So nodes that
+All nodes begin with the same snapshot, which names them as the members, and belong to a new founding. So nodes that
 still have the old books are refused by the new ones, and the other way round. The books are closed until an operator
 opens them (replica/epochs.py). No directory counts before all of them are complete.
 """
@@ -121,7 +121,8 @@ def first_members(config: ClusterConfig) -> dict[str, Member]:
         node.name: Member(
             node.peer,
             node.client,
-            is_voter=True,
+            is_voter=not node.spare,
+            is_spare=node.spare,
             incarnation=draw_incarnation(),
             command_version=COMMAND_VERSION,
         )

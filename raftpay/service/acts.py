@@ -30,12 +30,13 @@ from raftpay.operations import (
     Founders,
     MembersChanged,
     NarrowAccess,
-    NewMember,
     NewUnit,
     OldAccess,
     OldMember,
+    PlacedMember,
     Role,
 )
+from raftpay.raft.members import newcomer
 from raftpay.replica.replica import Replica
 from raftpay.service.callers import LOCAL, current, operations_of
 from raftpay.service.calls import FORBIDDEN, UNAVAILABLE, UNKNOWN, Call, Refusals, StandIn
@@ -160,21 +161,25 @@ class Acts:
         else:
             call.answer(Founded(is_new, sorted(self._raft.members)))
 
-    def add_member(self, call: Call, asked: NewMember) -> None:
+    def add_member(self, call: Call, asked: PlacedMember) -> None:
         has_tls = self._config.tls is not None
         complaints = {
             "name": name_complaint(asked.name),
             "peer": address_complaint(asked.peer, has_tls=has_tls),
             "client": address_complaint(asked.client, has_tls=has_tls),
+            "zone": asked.zone and name_complaint(asked.zone),
+            "replaces": asked.replaces and name_complaint(asked.replaces),
         }
         for field, complaint in complaints.items():
             if complaint:
                 raise ProtocolError(f"{field}: {complaint}")
-        self._change(
-            call,
-            f"add_member {asked.name} {asked.peer} {asked.client}",
-            lambda: self._raft.add_member(asked.name, peer=asked.peer, client=asked.client),
-        )
+        in_file = self._config.nodes.get(asked.name)
+        if asked.replaces and in_file is not None and in_file.peer != asked.peer:
+            raise ProtocolError(f"name: the leader's cluster file has {asked.name} at {in_file.peer}. Use a new name")
+        new = newcomer(asked.peer, asked.client, is_spare=asked.is_spare, zone=asked.zone, replaces=asked.replaces)
+        role = f" in place of {asked.replaces}" if asked.replaces else " as a spare" if asked.is_spare else ""
+        what = f"add_member {asked.name} {asked.peer} {asked.client}{role}"
+        self._change(call, what, lambda: self._raft.add_member(asked.name, new))
 
     def remove_member(self, call: Call, asked: OldMember) -> None:
         if complaint := name_complaint(asked.name):

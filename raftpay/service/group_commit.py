@@ -9,6 +9,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import Final
@@ -17,7 +18,7 @@ from msgspec.structs import replace
 
 from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
 from raftpay.errors import ClockError, ClosedBooksError, DiskFullError, LeadershipLostError, NotLeaderError
-from raftpay.ledger import CreateTransferResult, Results
+from raftpay.ledger import Act, CreateTransferResult, Results
 from raftpay.ledger.records import TransactionResults
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
@@ -27,7 +28,7 @@ from raftpay.service.calls import DISK_FULL, OVERLOADED, UNAVAILABLE, UNKNOWN, U
 from raftpay.service.command_time import CommandTime
 from raftpay.service.pacing import Pacing
 from raftpay.service.protection import Fences
-from raftpay.service.requests import CheckedRequest, build_command, signed
+from raftpay.service.requests import CheckedRequest, build_command, check_act, signed
 from raftpay.service.write_queue import QueuedWrite, WriteQueue
 
 logger = logging.getLogger("raftpay.node")
@@ -215,6 +216,15 @@ class GroupCommit:
             # This is the first event that a standby does not have from its origin.
             after = replace(after, fork=self._ledger.changes.end)
         self._propose([self._timed(call, act, is_single=True)], after)
+
+    def record(self, act: Act) -> None:
+        """Log an act of this node's own, if it takes writes. Nobody learns the outcome: look at the ledger."""
+        request = check_act(act)
+        with suppress(NotLeaderError, ClosedBooksError, DiskFullError, ClockError):
+            self._check_open()
+            if request.version <= self.version and not self._is_closed and not self._raft.lack_of_room:
+                command = build_command(self._time.take(1), [request], version=self.version)
+                self._raft.propose_then(command, lambda _results, _error: None)
 
     def sweep(self) -> None:
         """Log a command without requests, unless one is in flight anyway."""

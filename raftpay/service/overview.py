@@ -22,9 +22,12 @@ from raftpay.operations import (
 )
 from raftpay.raft.fitness import Survey
 from raftpay.raft.members import voters
+from raftpay.raft.node import PeerStatus
+from raftpay.replica.automatic import pause_of, steps_of
 from raftpay.replica.replica import Replica
 from raftpay.service.after_loss import is_admitted
 from raftpay.service.authority import Authority
+from raftpay.service.automation import unlogged_steps
 from raftpay.service.calls import Call
 from raftpay.service.openings import described
 from raftpay.service.protection import Protection
@@ -51,11 +54,14 @@ class Overview:
                 **asdict(replace(described(epoch), is_open=epoch.is_open and standing != "leaderless")),
                 standing=standing,
                 founding_id=self._raft.founding_id,
-                ancestors=tuple(one.origin_id for one in epoch.line[1:]),
+                ancestors=self._ancestors(),
                 members_index=self._raft.members_index,
                 members=tuple(filter(None, map(self.client_address, sorted(self._raft.members)))),
             )
         )
+
+    def _ancestors(self) -> tuple[int, ...]:
+        return tuple(one.origin_id for one in self._machine.epoch.line[1:])
 
     def shipping(self) -> ShippingInfo | None:
         """How the continuous backup is doing; None if there is none."""
@@ -89,11 +95,21 @@ class Overview:
                     is_voter=member.is_voter,
                     connected=peer is None or peer.is_connected,
                     match_index=self._raft.last_index if peer is None else peer.match_index,
-                    zone=self._config.nodes[name].zone if name in self._config.nodes else "",
+                    zone=self._raft.zone_of(name),
+                    is_spare=member.is_spare and not member.is_voter,
+                    replaces=member.replaces,
+                    replaced_by="" if member.replaced is None else member.replaced.by,
+                    command_version=member.command_version,
                     sickness=survey.sickness(name) if member.is_voter else "",
                 )
             )
         return MemberList(self._raft.members_index, self._raft.leader, found)
+
+    def _peer(self, peer: PeerStatus, clock_offset_ns: int | None) -> PeerInfo:
+        is_spare = not peer.is_voter and self._raft.members[peer.name].is_spare
+        return PeerInfo(
+            peer.name, peer.is_connected, peer.match_index, peer.is_voter, _seconds(clock_offset_ns), is_spare
+        )
 
     def status(self, refusal: str = "") -> NodeStatus:
         raft, ledger, clocks = self._raft, self._ledger, self._raft.notes.clocks.offsets_ns()
@@ -105,6 +121,7 @@ class Overview:
             role=raft.role,
             is_ready=raft.is_ready,
             is_voter=raft.is_voter,
+            is_spare=raft.is_spare,
             leader=leader,
             leader_address=None if leader is None else self.client_address(leader),
             term=raft.term,
@@ -123,10 +140,7 @@ class Overview:
             pendings=ledger.pending_count,
             uptime_s=time.monotonic() - self._started,
             has_quorum=raft.has_quorum,
-            peers=[
-                PeerInfo(peer.name, peer.is_connected, peer.match_index, peer.is_voter, _seconds(clocks.get(peer.name)))
-                for peer in raft.peers()
-            ],
+            peers=[self._peer(peer, clocks.get(peer.name)) for peer in raft.peers()],
             scrub=replace(self._scrubbing.report, damaged=self._scrubbing.damaged),
             founding_id=raft.founding_id,
             epoch=described(
@@ -149,6 +163,10 @@ class Overview:
                 if name not in ledger.access or ledger.access[name].role
             ],
             relays=self._relays.endpoints(),
+            ancestors=self._ancestors(),
+            pause=pause_of(self._replica),
+            automatic=steps_of(ledger) + unlogged_steps(self._replica),
+            replacement=raft.spares.outlook if raft.is_ready else "",
             data_directory=str(self._config.nodes[self._name].data),
             pid=os.getpid(),
         )

@@ -21,6 +21,10 @@ class Fences(Protocol):
         """Whether this node has looked for a successor since its start."""
 
     @property
+    def has_seen_target(self) -> bool:
+        """Whether this node has seen there what a leader must have seen, or its ledger does not use the target."""
+
+    @property
     def is_fenced(self) -> bool:
         """Whether this leader has seen a successor, or has no lease although it needs one."""
 

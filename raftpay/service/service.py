@@ -34,6 +34,7 @@ from raftpay.replica.replica import Replica
 from raftpay.service import own_accounts, requests
 from raftpay.service.acts import Acts
 from raftpay.service.after_loss import AfterLoss
+from raftpay.service.automation import Automation
 from raftpay.service.callers import STRANGER, TAKEN_BACK, bearer, current
 from raftpay.service.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, Refusals
 from raftpay.service.cursors import read_cursor, with_lineage
@@ -103,6 +104,7 @@ class Service:
         self.writes = LimitedWrites(config, replica, self.group_commit, self.reads)
         self.after_loss = AfterLoss(replica, self.group_commit)
         self.relays = Relays(replica, self.group_commit)
+        self.automation = Automation(replica, self.group_commit, protection.fence)
         self.acts = Acts(config, replica, self.group_commit, self._refusals)
 
     def begin(self, call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
@@ -155,7 +157,7 @@ class Service:
         status = self.overview.status(self.group_commit.refusal)
         if current(call.caller, self._ledger.access).accounts:
             relays = [one for one in status.relays if one.owner == call.caller.name]
-            status = replace(status, relays=relays, expiring_clients=[])
+            status = replace(status, relays=relays, expiring_clients=[], pause=None, automatic=[])
         call.answer(status)
 
     def _log_in(self, call: Call, asked: operations.Token) -> None:
@@ -353,6 +355,7 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.rejoin: Entry(lambda s, *a: s.openings.rejoin(*a), _ALL, is_guarded=False),
     Operations.replay: Entry(lambda s, *a: s.after_loss.replay(*a), _ALL, is_long=True),
     Operations.admit_writes: Entry(lambda s, *a: s.after_loss.admit_writes(*a), _ALL),
+    Operations.pause_automation: Entry(lambda s, *a: s.automation.pause(*a), _ALL),
     Operations.add_member: Entry(lambda s, *a: s.acts.add_member(*a), _ALL, is_guarded=False),
     Operations.remove_member: Entry(lambda s, *a: s.acts.remove_member(*a), _ALL, is_guarded=False),
     Operations.hand_over: Entry(lambda s, *a: s.acts.hand_over(*a), _ALL, is_guarded=False),

@@ -8,7 +8,7 @@ import random
 from collections.abc import Sequence
 
 from raftpay.errors import RaftError, StorageError
-from raftpay.raft.members import Members
+from raftpay.raft.members import Members, newcomer
 from raftpay.sim.invariants import Invariants
 from raftpay.sim.life import NEXT_COMMAND_VERSION, Life
 from raftpay.sim.loop import Schedule
@@ -92,7 +92,7 @@ class Churn:
 
     async def _add(self, name: str, leader: SimNode, life: Life) -> None:
         try:
-            await life.raft.add_member(name, peer=f"{name}:1", client=client_address(name))
+            await life.raft.add_member(name, newcomer(f"{name}:1", client_address(name)))
             self.added += 1
         except (RaftError, StorageError):
             return  # Another change in progress, leadership lost, no room: as for an operator.

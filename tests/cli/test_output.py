@@ -120,6 +120,7 @@ CHANGES = [
     "up --detach",
     "open --yes",
     "admit --yes",
+    "maintenance --end",
     "down",
     "restore --from file://{folder}",
     "standby promote --accept-loss",

@@ -41,6 +41,7 @@ MAY = {
         "take_over",
         "replay",  # Its handler asks for the other roles.
         "admit_writes",
+        "pause_automation",
         "arm_standby",
         "rejoin",
         "add_member",

@@ -127,7 +127,10 @@ class Lab:
         seed: int = 0,
         snapshots: SnapshotOptions | None = None,
         is_founded: bool = True,
+        command_version: int = 1,
+        **options: object,
     ) -> None:
+        self._command_version, self._options = command_version, options
         self.snapshot_options = snapshots
         # Beside the loop; a test may put another in its place, which does it later.
         self.run_steps = run_at_once
@@ -175,8 +178,15 @@ class Lab:
             founding = encode_members(self.founding)
             hard_state.found(founding, founding_id(founding))
         known = dict.fromkeys(self.names, "127.0.0.1:1")
-        options = RaftOptions(name, CLUSTER, known, append_bytes_max=200, founders=self._founders,
-                              command_version=self.command_versions.get(name, 1))  # fmt: skip
+        options = RaftOptions(
+            name,
+            CLUSTER,
+            known,
+            append_bytes_max=200,
+            founders=self._founders,
+            command_version=self.command_versions.get(name, self._command_version),
+            **self._options,
+        )
         applied: list[tuple[int, bytes]] = []
 
         def apply(index: int, payload: bytes) -> bytes:

@@ -4,6 +4,7 @@ import pytest
 
 from raftpay.errors import MembershipError
 from raftpay.raft.engine import Engine
+from raftpay.raft.members import newcomer
 from raftpay.raft.transport import refusal
 from raftpay.storage.hard_state import HardStateFile
 from tests.raft.lab import Clock, Lab
@@ -175,7 +176,7 @@ def test_a_node_that_the_file_does_not_name_keeps_the_founders_from_beginning_an
     """All founders were replaced, and come back with empty disks. Only n3 is reached by n4, which has the books."""
     lab = with_books(clock)
     lab.join("n4")
-    engine(lab, "n1").changes.add("n4", peer="n4:1", client="n4:2", done=nothing)
+    engine(lab, "n1").changes.add("n4", newcomer("n4:1", "n4:2"), done=nothing)
     lab.run_s(1.0)
     for name in lab.names:
         lab.kill(name)

@@ -4,7 +4,7 @@ import pytest
 
 from raftpay.errors import MembershipError, NotLeaderError
 from raftpay.raft.engine import FOLLOWER, LEADER
-from raftpay.raft.members import decode_members
+from raftpay.raft.members import decode_members, newcomer
 from raftpay.raft.messages import AppendReply, Vote
 from raftpay.raft.transport import refusal
 from tests.raft.lab import FREQUENT, Clock, Lab
@@ -16,7 +16,7 @@ def nothing(_result: object, _error: Exception | None) -> None:
 
 def add(lab: Lab, name: str, leader: str = "n1") -> None:
     engine = lab.members[leader].engine
-    engine.changes.add(name, peer=f"{name}:1", client=f"{name}:2", done=nothing)
+    engine.changes.add(name, newcomer(f"{name}:1", f"{name}:2"), done=nothing)
 
 
 def voters(lab: Lab, name: str) -> list[str]:
@@ -298,9 +298,9 @@ def test_a_removal_does_not_count_on_a_disk_that_has_just_been_replaced(lab: Lab
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        (lambda engine: engine.changes.add("n2", peer="a:1", client="b:1", done=nothing), "n2 is already a member"),
+        (lambda engine: engine.changes.add("n2", newcomer("a:1", "b:1"), done=nothing), "n2 is already a member"),
         (
-            lambda engine: engine.changes.add("n9", peer="127.0.0.1:1", client="b:1", done=nothing),
+            lambda engine: engine.changes.add("n9", newcomer("127.0.0.1:1", "b:1"), done=nothing),
             "needs addresses of its own",
         ),
         (lambda engine: engine.changes.remove("n9", nothing), "n9 is not a member; the members are n1, n2, n3"),

@@ -108,9 +108,11 @@ class Shipping:
 
     def _place(self) -> int:
         """0 for the node that is to ship: the first by name of the followers that are up. Then the leader, and the
-        other followers.
+        other followers. Spares come last.
         """
         raft = self._raft
+        if raft.is_spare:
+            return len(raft.members)
         up = {self._name, *(peer.name for peer in raft.peers() if peer.is_voter and peer.is_connected)}
         first, *others = sorted(up - {raft.leader}) or [""]
         line = ["", first, *others] if raft.leader is None else [first, raft.leader, *others]

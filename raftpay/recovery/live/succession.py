@@ -78,6 +78,11 @@ class Fence:
         return self._looked_s > -math.inf or self.is_over
 
     @property
+    def has_seen_target(self) -> bool:
+        epoch = self._machine.epoch
+        return (self.has_looked and self._shipping.is_confirmed) or epoch.is_copy or not epoch.is_open
+
+    @property
     def is_fenced(self) -> bool:
         return (self.is_over or bool(self._lease_s)) and not self.may_acknowledge()
 

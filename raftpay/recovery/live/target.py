@@ -37,7 +37,8 @@ class Target:
         """Whether this node has any business there. A copy never has, nor a ledger that is yet to be opened."""
         raft, epoch = self.replica.raft, self.replica.machine.epoch
         # A disk that is still being filled has only the first entry, and an open ledger that is not its cluster's.
-        return raft.is_voter and raft.applied_index > 1 and not epoch.is_copy and (epoch.is_open or epoch.heir != 0)
+        is_member = raft.is_voter or raft.is_spare
+        return is_member and raft.applied_index > 1 and not epoch.is_copy and (epoch.is_open or epoch.heir != 0)
 
     def open(self) -> Backups:
         if self._backups is None:

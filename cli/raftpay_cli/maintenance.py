@@ -1,0 +1,86 @@
+"""`raftpay maintenance`: the one pause for all that a cluster or its standby would do unasked."""
+
+import re
+import time
+from typing import Final
+
+import click
+
+from raftpay.errors import ConfigError, NotCommitted, StorageError
+from raftpay.operations import PAUSE_REASON_LENGTH_MAX, PAUSE_S_MAX
+from raftpay.recovery.arming import pause_promotion
+from raftpay_cli.command import Command, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger import open_client
+from raftpay_cli.output import emit, say, second
+from raftpay_cli.settings import Settings
+
+_UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+
+
+@click.command(cls=Command)
+@click.option("--for", "length", metavar="TIME", help="From now, such as 30m, 2h or 1d; at most 7d.")
+@click.option("--reason", default="", metavar="TEXT", help="Shown by `raftpay status`, and logged.")
+@click.option("--end", is_flag=True, help="End the pause now.")
+@pass_settings
+def maintenance(settings: Settings, length: str | None, reason: str, end: bool) -> int:
+    """Let no spare replace a voter, and no standby promote itself, for a time. Payments go on.
+
+    The pause ends by itself, and a new one replaces it. Begin it before you stop nodes, with the file of the cluster
+    that takes payments. It is recorded there, which requires the role admin, and in the backup target. If all nodes are
+    stopped already, only the standby is held back.
+
+    \b
+    raftpay maintenance --for 2h --reason "new kernel"
+    raftpay maintenance --end
+    """
+    if end == (length is not None):
+        raise click.UsageError("give either --for TIME or --end. `raftpay status` shows the pause in force")
+    if len(reason) > PAUSE_REASON_LENGTH_MAX or not reason.isprintable():
+        raise click.UsageError(f"--reason: expected one line of at most {PAUSE_REASON_LENGTH_MAX} characters")
+    seconds = 0 if length is None else _seconds(length)
+    until_ns = seconds and time.time_ns() + seconds * 10**9
+    in_target, problem = _tell_target(settings, until_ns)
+    in_cluster = _tell_cluster(settings, seconds, reason, in_target=in_target)
+    if problem:
+        raise NotCommitted(f"the cluster has recorded it, but a standby may not know: {problem}")
+    what = "Automatic steps are" if in_cluster else "A standby's self-promotion is"
+    told = f"{what} paused until {second(until_ns)} UTC." if seconds else f"{what} no longer paused."
+    settings.settle(told)
+    value = {"until": until_ns or None, "in_cluster": in_cluster, "in_target": in_target}
+    emit(value, is_json=settings.is_json, table=lambda: [told])
+    return ExitCode.OK
+
+
+def _seconds(text: str) -> int:
+    found = re.fullmatch("([1-9][0-9]{0,6})([smhd])", text)
+    if found is None or (seconds := int(found[1]) * _UNITS_S[found[2]]) > PAUSE_S_MAX:
+        raise click.UsageError(f"--for: found {text!r}, expected a time such as 90s, 30m, 2h or 1d, at most 7d")
+    return seconds
+
+
+def _tell_target(settings: Settings, until_ns: int) -> tuple[bool, str]:
+    """Whether the backup target has recorded it, and what went wrong."""
+    if settings.given_addresses and settings.config is None:
+        say("Without --config the backup target is not told: a standby learns of this only through the log.")
+        return False, ""
+    config = settings.cluster()
+    try:
+        if warning := pause_promotion(config, until_ns):
+            say(warning)
+    except (StorageError, ConfigError) as error:
+        return False, str(error)
+    return bool(config.backup or config.standby), ""
+
+
+def _tell_cluster(settings: Settings, seconds: int, reason: str, *, in_target: bool) -> bool:
+    """Whether the cluster has recorded it. One that runs must, or its spares would not be held back."""
+    if in_target:
+        say("The backup target has recorded it.")
+        statuses = [node.status for node in settings.view(timeout_s=2.0).nodes if not node.is_down]
+        if all(status is not None and not status.epoch.is_open for status in statuses):
+            say("No node of an open ledger answers, so nothing changes for spares. Repeat this once one does.")
+            return False
+    with open_client(settings, follows_switch=True) as client:
+        client.pause_automation(seconds, reason)
+    return True

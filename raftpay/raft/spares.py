@@ -1,0 +1,121 @@
+"""When a spare takes the place of a voter that is gone. Owned by member_changes.py, which makes the change.
+
+A leader decides from what it has seen in its own term, by its monotonic clock. All of these must hold:
+1. The voter has not answered for `replace_after_s`. A reboot is shorter, and a new leader counts from zero.
+2. All other voters are in touch. Between the two changes the majority is larger by one.
+3. No operator has paused automatic steps.
+4. The spare has kept up with the log for a minute, because commits are about to wait for it.
+5. The spare has seen the backup target. Otherwise it could not acknowledge as a leader.
+6. No zone gains a majority of the voters.
+"""
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from raftpay.raft.clocks import Clocks
+from raftpay.raft.members import Members, Replaced, seats, swapped
+from raftpay.raft.membership import Membership
+from raftpay.raft.options import RaftOptions
+from raftpay.raft.replication import Progress
+
+# Each is at most half of `replace_after_s`. A member that is in touch, or keeps up, lags by no more than _LAG_S.
+_CURRENT_S: Final = 60.0
+_LAG_S: Final = 5.0
+_LOOKS_PER_LAG: Final = 10
+
+
+class Spares:
+    """is_paused, has_seen_target: set by whoever knows.
+
+    outlook: when a voter that does not answer will be replaced, or why not; "" without one, or without spares.
+    """
+
+    def __init__(self, options: RaftOptions, membership: Membership, clocks: Clocks) -> None:
+        self._membership, self._clocks, self._after_s = membership, clocks, options.replace_after_s
+        self._current_min_s, self._lag_s = (min(time_s, self._after_s / 2) for time_s in (_CURRENT_S, _LAG_S))
+        self.is_paused: Callable[[], bool] = lambda: False
+        self.has_seen_target: Callable[[str], bool] = lambda name: True
+        self.begin_term()
+
+    def begin_term(self) -> None:
+        self.outlook = ""
+        self._looked_s = float("-inf")
+        # At the last looks, the oldest first.
+        self._commit_indexes: deque[int] = deque(maxlen=_LOOKS_PER_LAG)
+        self._current_since_s: dict[str, float] = {}
+        self._silent_s: dict[str, float] = {}
+
+    def look(self, followers: Mapping[str, Progress], commit_index: int, now_s: float) -> Members | None:
+        """The configuration with which a replacement begins, if one is due."""
+        if now_s < self._looked_s + self._lag_s / _LOOKS_PER_LAG:
+            return None
+        if now_s > self._looked_s + self._lag_s:
+            # This process may have been frozen: it has seen nothing, and the answers of all are still unread.
+            self._current_since_s = {}
+        self._looked_s = now_s
+        self._commit_indexes.append(commit_index)
+        self._silent_s = {name: now_s - progress.heard_s for name, progress in followers.items()}
+        self._current_since_s = {
+            name: self._current_since_s.get(name, now_s)
+            for name, progress in followers.items()
+            if self._silent_s[name] < self._lag_s and progress.match_index >= self._commit_indexes[0]
+        }
+        decided = self._decide(self._membership.members)
+        self.outlook = decided if isinstance(decided, str) else ""
+        return None if isinstance(decided, str) else decided
+
+    def _decide(self, members: Members) -> Members | str:
+        spares = [name for name, member in members.items() if member.is_spare and not member.replaces]
+        silent = [name for name in seats(members) if self._silent_s.get(name, 0.0) >= self._lag_s]
+        if not spares or not silent:
+            return ""
+        gone = max(silent, key=self._silent_s.__getitem__)
+        others = [name for name in seats(members) if name != gone]
+        if missing := self._missing(others):
+            return f"No spare replaces {gone} until {', '.join(missing)} is back as a voter"
+        if self.is_paused():
+            return f"No spare replaces {gone} during maintenance"
+        flaws = {spare: self._flaw(spare, gone, others) for spare in spares}
+        if all(flaws.values()):
+            return f"No spare can replace {gone}: " + "; ".join(f"{name} {flaw}" for name, flaw in flaws.items())
+        spare = min((name for name in spares if not flaws[name]), key=lambda name: self._neighbours(name, others))
+        if not self._is_gone(gone):
+            return f"The spare {spare} replaces {gone} in {self._after_s - self._silent_s[gone]:.0f} s"
+        evidence = (
+            f"{gone} silent for {self._silent_s[gone]:.0f} s; {', '.join(others)} in touch; "
+            f"{spare} current for {self._current_s(spare):.0f} s"
+        )
+        why = Replaced(spare, self._clocks.agreed_ns or self._clocks.wall_ns(), evidence)
+        return swapped(members, old=gone, new=spare, why=why)
+
+    def _is_gone(self, name: str) -> bool:
+        return self._silent_s[name] >= self._after_s
+
+    def _missing(self, others: list[str]) -> list[str]:
+        followers = (name for name in others if name in self._silent_s)
+        return [name for name in followers if self._silent_s[name] >= self._lag_s or not self._membership.counts(name)]
+
+    def _flaw(self, spare: str, gone: str, others: list[str]) -> str:
+        if not self._is_current(spare):
+            return f"has not kept up with the log for the last {self._current_min_s:g} s"
+        if not self.has_seen_target(spare):
+            return "has not seen the backup target"
+        if self._gives_majority(spare, gone, others):
+            return f"would give the zone {self._membership.zone_of(spare)} a majority"
+        return ""
+
+    def _current_s(self, name: str) -> float:
+        return self._looked_s - self._current_since_s.get(name, self._looked_s)
+
+    def _is_current(self, spare: str) -> bool:
+        return self._current_s(spare) >= self._current_min_s
+
+    def _gives_majority(self, spare: str, gone: str, others: list[str]) -> bool:
+        half = (len(others) + 1) // 2
+        return self._neighbours(spare, [*others, gone]) <= half < self._neighbours(spare, [*others, spare])
+
+    def _neighbours(self, spare: str, names: list[str]) -> int:
+        """How many of these are in its zone."""
+        zone_of = self._membership.zone_of
+        return sum(zone_of(name) == zone_of(spare) != "" for name in names)

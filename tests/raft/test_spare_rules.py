@@ -1,0 +1,270 @@
+"""When a spare replaces a voter, and how. The last test takes out each condition, and sees its test fail."""
+
+import msgspec
+import pytest
+
+from raftpay.errors import MembershipError
+from raftpay.raft import members as rules
+from raftpay.raft.member_changes import MemberChanges
+from raftpay.raft.members import Member, encode_members, newcomer
+from raftpay.raft.spares import Spares
+from tests.raft.lab import Lab
+from tests.raft.test_membership_rules import members, nothing, voters
+from tests.sim.remedies.mutations import Around, Instead, Returns, taken_out
+
+AFTER_S = 4.0
+FIRST = ["n1", "n2", "n3"]
+
+
+def cluster(clock, *, size=3, spares=1, zones="", after_s=AFTER_S):
+    """n1 leads, and the last nodes are spares. zones: a letter for each node."""
+    names = [f"n{number}" for number in range(1, size + spares + 1)]
+    options = {"spares": names[size:], "zones": dict(zip(names, zones, strict=False)), "replace_after_s": after_s}
+    lab = Lab(clock, size=len(names), is_founded=False, command_version=5, **options)
+    lab.found()
+    lab.settle()
+    lab.elect("n1")
+    return lab
+
+
+def wait(lab, seconds):
+    lab.run_s(seconds, step_s=0.1)
+
+
+def leader(lab):
+    return lab.members[lab.leader()].engine
+
+
+def restart(lab, name):
+    lab.start(name)
+    lab.connect_all()
+
+
+def history(lab):
+    """The voters of each configuration."""
+    return [" ".join(rules.voters(one)) for one in leader(lab).log.configurations.since(1)]
+
+
+def half_replaced(clock):
+    """n3 is dead, and n4 has got its vote."""
+    lab = cluster(clock)
+    lab.kill("n3")
+    with taken_out([Returns(MemberChanges._if_committable, None)]):
+        wait(lab, AFTER_S + 0.5)
+    assert voters(lab, "n2") == [*FIRST, "n4"]
+    return lab
+
+
+def test_a_spare_has_the_log_and_no_vote(clock):
+    lab = cluster(clock)
+    wait(lab, 1)
+    lab.kill("n2")
+    lab.propose(b"one")
+    lab.settle()
+    lab.kill("n3")
+    lab.propose(b"two")
+    wait(lab, 2 * AFTER_S)
+
+    assert (lab.acknowledged, lab.leader()) == ([b"one"], None)
+    assert [payload for _, payload in lab.members["n4"].applied] == [b"one"]
+
+
+def test_the_spare_votes_first_and_the_dead_voter_stays_a_member(clock):
+    lab = cluster(clock)
+    lab.kill("n3")
+    wait(lab, AFTER_S + 0.5)
+
+    assert history(lab) == ["n1 n2 n3", "n1 n2 n3 n4", "n1 n2 n4"]
+    assert members(lab, "n1") == [*FIRST, "n4"]
+    assert leader(lab).membership.members["n3"].replaced.evidence.startswith("n3 silent for 4 s; n1, n2 in touch; n4")
+
+
+def test_a_rolling_reboot_changes_nothing(clock):
+    lab = cluster(clock)
+    for name in ("n3", "n3", "n1", "n2", "n4"):
+        lab.kill(name)
+        wait(lab, AFTER_S - 0.5)
+        restart(lab, name)
+        wait(lab, 0.3)
+
+    assert history(lab) == ["n1 n2 n3"]
+
+
+def test_a_new_leader_counts_from_zero(clock):
+    lab = cluster(clock)
+    lab.kill("n3")
+    wait(lab, AFTER_S - 0.5)
+    leader(lab).hand_over("n2")
+    wait(lab, AFTER_S - 0.5)
+    assert (lab.leader(), voters(lab, "n2")) == ("n2", FIRST)
+
+    wait(lab, 1)
+    assert voters(lab, "n2") == ["n1", "n2", "n4"]
+
+
+def test_all_other_voters_must_be_in_touch(clock):
+    lab = cluster(clock, size=5)
+    lab.kill("n4")
+    lab.kill("n5")
+    wait(lab, AFTER_S + 1)
+    assert leader(lab).spares.outlook == "No spare replaces n4 until n5 is back as a voter"
+
+    restart(lab, "n5")
+    wait(lab, 1)
+    assert voters(lab, "n1") == [*FIRST, "n5", "n6"]
+
+
+@pytest.mark.parametrize("hook", ["is_paused", "has_seen_target"])
+def test_a_pause_and_an_unseen_target_hold_it_back_while_they_last(clock, hook):
+    lab = cluster(clock)
+    setattr(leader(lab).spares, hook, lambda *_: hook == "is_paused")
+    lab.kill("n3")
+    wait(lab, AFTER_S + 1)
+    assert voters(lab, "n1") == FIRST
+
+    setattr(leader(lab).spares, hook, lambda *_: hook != "is_paused")
+    wait(lab, 0.5)
+    assert voters(lab, "n1") == ["n1", "n2", "n4"]
+
+
+def test_a_spare_must_have_kept_up_for_a_while(clock):
+    lab = cluster(clock)
+    lab.kill("n3")
+    sync = lab.sync
+    lab.sync = lambda name: name == "n4" or sync(name)
+    lab.propose(b"it answers heartbeats, but its disk hangs")
+    wait(lab, AFTER_S + 1)
+    lab.sync = sync
+    wait(lab, AFTER_S / 2 - 0.5)
+    assert voters(lab, "n1") == FIRST
+
+    wait(lab, 1)
+    assert voters(lab, "n1") == ["n1", "n2", "n4"]
+
+
+def test_a_leader_that_was_frozen_has_seen_nothing(clock):
+    lab = cluster(clock)
+    wait(lab, AFTER_S)
+    engine = leader(lab)
+    clock.now_s += AFTER_S
+    for name in ("n2", "n4"):
+        engine.replication.followers[name].heard_s = clock.now_s
+
+    assert engine.spares.look(engine.replication.followers, engine.commit_index, clock.now_s) is None
+
+
+@pytest.mark.parametrize(
+    ("zones", "third"), [("abca", "n3"), ("abcc", "n4"), ("abcad", "n5"), ("abaa", "n4"), ("aabac", "n5")]
+)
+def test_no_zone_gains_a_majority(clock, zones, third):
+    lab = cluster(clock, spares=len(zones) - 3, zones=zones)
+    lab.kill("n3")
+    wait(lab, AFTER_S + 0.5)
+
+    assert voters(lab, "n1") == ["n1", "n2", third]
+
+
+def test_a_new_leader_makes_the_second_change(clock):
+    lab = half_replaced(clock)
+    lab.kill("n1")
+    restart(lab, "n1")
+    lab.elect("n2")
+
+    assert voters(lab, "n2") == ["n1", "n2", "n4"]
+
+
+def test_the_second_change_waits_for_a_disk_that_is_refilled(clock):
+    lab = half_replaced(clock)
+    lab.wipe("n4")
+    wait(lab, 1)
+
+    assert history(lab)[2:] == ["n1 n2 n3", "n1 n2 n3 n4", "n1 n2 n4"]
+
+
+@pytest.mark.parametrize("has_disk", [True, False])
+def test_a_demoted_node_returns_as_the_next_spare(clock, has_disk):
+    lab = cluster(clock)
+    lab.kill("n3")
+    wait(lab, AFTER_S + 0.5)
+    term = leader(lab).term
+    restart(lab, "n3") if has_disk else lab.wipe_stopped("n3")
+    wait(lab, 2)
+    assert (voters(lab, "n3"), leader(lab).term) == (["n1", "n2", "n4"], term)
+
+    lab.kill("n2")
+    wait(lab, AFTER_S + 0.5)
+    assert voters(lab, "n3") == ["n1", "n3", "n4"]
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "left", "voting"),
+    [("", "n1 n2 n4 n5", "n1 n2 n5"), ("the spare", "n1 n2 n4 n5", "n1 n2 n4"), ("removed", "n1 n2 n4 n5", "n1 n2 n5")],
+)
+def test_a_successor_gets_the_place_that_the_old_member_has_by_then(clock, meanwhile, left, voting):
+    lab = cluster(clock)
+    lab.kill("n3")
+    leader(lab).changes.add("n5", newcomer("n5:1", "n5:2", replaces="n3"), nothing)
+    wait(lab, AFTER_S + 0.5 if meanwhile == "the spare" else 1)
+    with pytest.raises(MembershipError, match="n5 is about to replace n3"):
+        leader(lab).changes.add("n6", newcomer("n6:1", "n6:2", replaces="n3"), nothing)
+    if meanwhile == "removed":
+        leader(lab).changes.remove("n3", nothing)
+    lab.join("n5")
+    wait(lab, 1)
+
+    assert (members(lab, "n5"), voters(lab, "n5")) == (left.split(), voting.split())
+
+
+def test_older_releases_never_lead_a_spare(clock):
+    with pytest.raises(MembershipError, match="need command version 5"):
+        Lab(clock, command_version=4).elect("n1").changes.add("n4", newcomer("a:1", "a:2", is_spare=True), nothing)
+    with pytest.raises(MembershipError, match="need command version 5"):
+        Lab(clock, size=4, is_founded=False, command_version=4, spares=["n4"]).found()
+    assert msgspec.msgpack.decode(encode_members({"n1": Member("a", "b", True, 7, 5)})) == {"n1": ["a", "b", 1, 7, 5]}
+
+    lab = cluster(clock)
+    lab.command_versions["n3"] = 4
+    lab.wipe("n3")
+    wait(lab, 1)
+    assert (voters(lab, "n1"), leader(lab).membership.command_version) == (["n1", "n2"], 5)
+
+
+def _ignoring(hook, value):
+    def decide(right, spares, members):
+        setattr(spares, hook, lambda *_: value)
+        return right(spares, members)
+
+    return Around(Spares._decide, decide), lambda clock: test_a_pause_and_an_unseen_target_hold_it_back_while_they_last(
+        clock, hook
+    )
+
+
+def _since_the_start(right, spares, followers, commit_index, now_s):
+    followers["n3"].heard_s = 1001.0
+    return right(spares, followers, commit_index, now_s)
+
+
+def _at_once(right, members, *, old, new, why=None):
+    return rules.without_vote(right(members, old=old, new=new, why=why), old)
+
+
+_IN_ORDER = test_the_spare_votes_first_and_the_dead_voter_stays_a_member
+WITHOUT = {
+    "the time": (Returns(Spares._is_gone, True), test_a_rolling_reboot_changes_nothing),
+    "of this term": (Around(Spares.look, _since_the_start), test_a_new_leader_counts_from_zero),
+    "the other voters": (Returns(Spares._missing, []), test_all_other_voters_must_be_in_touch),
+    "the pause": _ignoring("is_paused", False),
+    "the target": _ignoring("has_seen_target", True),
+    "a current spare": (Returns(Spares._is_current, True), test_a_spare_must_have_kept_up_for_a_while),
+    "zones": (Returns(Spares._gives_majority, False), lambda clock: test_no_zone_gains_a_majority(clock, "abca", "n3")),
+    "promote first": (Around(rules.swapped, _at_once), _IN_ORDER),
+    "never remove": (Instead(rules.without_vote, rules.without_member), _IN_ORDER),
+    "the second change": (Returns(MemberChanges._demoted, None), test_a_new_leader_makes_the_second_change),
+}
+
+
+@pytest.mark.parametrize("condition", WITHOUT)
+def test_without_a_condition_its_test_fails(clock, condition):
+    mutation, test = WITHOUT[condition]
+    with taken_out([mutation]), pytest.raises(AssertionError):
+        test(clock)
