@@ -19,11 +19,10 @@ from raftpay.client.creating import Creation, HasLanes
 from raftpay.client.lanes import Answer, EventLane, Spans
 from raftpay.errors import ProtocolError, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, AccountBalances, CreateTransferResult, MovedLeg, Transaction
-from raftpay.ledger.logged import scan_transactions
+from raftpay.ledger.logged import encode_transactions, scan_transactions
 from raftpay.operations import Operations
 from raftpay.wire.rpc import RpcResponse, decode_value
 
-_encode: Final = msgspec.msgpack.Encoder().encode
 TRANSACTION_EVENTS: Final = EventKind(
     "transactions",
     Operations.create_transactions,
@@ -111,8 +110,8 @@ def _encode_transactions(_kind: object, events: Sequence[Transaction]) -> list[E
 def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:
     """Halves them until they fit into requests. first: the position of the first one in the call."""
     try:
-        encoded = _encode(events)
-        weight = scan_transactions(encoded) or sum(event.weight for event in TRANSACTION_EVENTS.decoder.decode(encoded))
+        encoded = encode_transactions(events)
+        weight = scan_transactions(encoded)[0] or sum(one.weight for one in TRANSACTION_EVENTS.decoder.decode(encoded))
     except (ValueError, TypeError, OverflowError, RecursionError):
         for index, event in enumerate(events, first):
             check_fields(event, f"transactions[{index}].")

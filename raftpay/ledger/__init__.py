@@ -16,6 +16,7 @@ from raftpay.ledger.records import (
     Change,
     ChangePage,
     CurrencyTotals,
+    HoldsQuery,
     Loss,
     Page,
     Results,

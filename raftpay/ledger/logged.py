@@ -5,10 +5,10 @@ Most commands only create transfers and transactions. Where compiled code is ava
 """
 
 from collections.abc import Sequence
-from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from raftpay import native
 from raftpay.ledger.types import Account, Command, CreateTransactions, CreateTransfers, Transaction, Transfer
@@ -20,9 +20,9 @@ _decoder: Final = msgspec.msgpack.Decoder(Command)
 _decode_transfers: Final = msgspec.msgpack.Decoder(list[Transfer]).decode
 _decode_transaction: Final = msgspec.msgpack.Decoder(Transaction).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
-_OLDER_FIELDS: Final = {kind: attrgetter(*kind.__struct_fields__[:-1]) for kind in (Account, Transfer)}
-# No flag of a transfer: `scan_transfers` adds it if one has metadata.
-HAS_METADATA: Final = 1 << 16
+# No flags of a transfer: `scan_transfers` adds them if one has that field.
+HAS_METADATA: Final = 1 << 24
+HAS_VALUE_DATE: Final = 1 << 25
 
 
 def read_command(payload: bytes) -> "Command | TransferCommand":
@@ -46,9 +46,21 @@ def try_compile(request: CreateTransfers | CreateTransactions, time: int) -> "Tr
 
 
 def encode_events(events: Sequence[Account | Transfer]) -> bytes:
-    """Events of one kind as a msgpack array. Those without metadata lack that field, which an older leader rejects."""
-    fields = _OLDER_FIELDS[Transfer if events and isinstance(events[0], Transfer) else Account]
-    return _encode([fields(event) if event.metadata in (None, {}) else event for event in events])
+    """Events of one kind as a msgpack array, without empty later fields, which an older leader rejects."""
+    return _encode(list(map(_trimmed, events)))
+
+
+def _trimmed(event: object) -> object:
+    if isinstance(event, Transfer) and event.value_date is None:
+        return astuple(event)[: -2 if event.metadata in (None, {}) else -1]
+    return astuple(event)[:-1] if isinstance(event, Account) and event.metadata in (None, {}) else event
+
+
+def encode_transactions(events: Sequence[Transaction]) -> bytes:
+    """The same for transactions and their legs. Raises as msgspec."""
+    if native.IS_COMPILED and (packed := native.applying.pack_transactions(_encode(events))):
+        return packed
+    return _encode([(id_, [*map(_trimmed, legs)], *rest) for id_, legs, *rest in map(astuple, events)])
 
 
 def pack_transfers(transfers: Sequence[Transfer]) -> tuple[bytes, int, int] | None:
@@ -68,6 +80,6 @@ def scan_transfers(transfers: bytes | memoryview) -> tuple[int, int, int]:
     return native.applying.scan_transfers(transfers) if native.IS_COMPILED else (0, 0, 0)
 
 
-def scan_transactions(transactions: bytes | memoryview) -> int:
-    """How many legs they have. As in scan_transfers, 0 means nothing; it is also the answer if any has conditions."""
-    return native.applying.scan_transactions(transactions) if native.IS_COMPILED else 0
+def scan_transactions(transactions: bytes | memoryview) -> tuple[int, int]:
+    """How many legs they have, and all their flags, as in scan_transfers. The count is also 0 if any has conditions."""
+    return native.applying.scan_transactions(transactions) if native.IS_COMPILED else (0, 0)

@@ -1,19 +1,22 @@
 """Events of transfers as columns. They cost a node and its reader half as much that way, and the network a quarter."""
 
+from itertools import repeat
 from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct, field
 
+from raftpay.ledger.days import date_of
 from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.records import BalanceRecord, Change, ChangePage, TransferRecord
 
 
-class TransferColumns(Struct, frozen=True):
+class TransferColumns(Struct, frozen=True, omit_defaults=True):
     """Events that have a `transfer`. Each list has an item for each of them: a field of Change or of TransferRecord.
 
     metadata: JSON, or "" for none.
     balances: eight lists: those of a BalanceRecord, from `debits_pending` on, of the debit, then the credit account.
+    value_date: days since 1970-01-01, or 0. It and hold_total are left out if all are 0.
     """
 
     sequence: list[int]
@@ -35,11 +38,15 @@ class TransferColumns(Struct, frozen=True):
     by: list[str]
     transaction_id: list[str]
     balances: list[list[int]]
+    value_date: list[int] = []
+    hold_total: list[int] = []
 
     def changes(self) -> list[Change]:
         statuses = ["pending" if kind == "hold.placed" else "" for kind in self.kind]
         metadata = [pairs_of(text) if text else {} for text in self.metadata]
-        records = map(TransferRecord, *_up_to_status(self), statuses, metadata, self.by, self.transaction_id)
+        dates = [date_of(day) if day else None for day in self.value_date] or repeat(None)
+        later = metadata, self.by, self.transaction_id, dates, self.hold_total or repeat(0)
+        records = map(TransferRecord, *_up_to_status(self), statuses, *later)
         debited = map(BalanceRecord, self.timestamp, *self.balances[:4], self.id)
         credited = map(BalanceRecord, self.timestamp, *self.balances[4:], self.id)
         sides = zip(self.debit_account, debited, self.credit_account, credited, strict=True)

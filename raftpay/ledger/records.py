@@ -4,12 +4,14 @@ Records and queries are encoded as msgpack maps, so that readers need no table o
 path, is an array. Records are made on demand and are copies: changing them does not change the ledger.
 """
 
+from datetime import date
 from typing import Final, Generic, Literal, TypeVar
 
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from raftpay.ledger.internal import are_internal
-from raftpay.ledger.types import TIME_MAX, AccountFlag, Condition
+from raftpay.ledger.types import TIME_MAX, AccountFlag, Condition, TransferFlag
 
 QUERY_LIMIT_MAX: Final = 8190
 
@@ -18,6 +20,9 @@ AccountStatus = Literal["open", "frozen", "closed"]
 PendingStatus = Literal["", "pending", "posted", "voided", "expired"]
 
 Item = TypeVar("Item")
+
+_PENDING: Final = int(TransferFlag.PENDING)
+_ENDING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
 
 
 class Results(Struct, frozen=True, array_like=True):
@@ -73,13 +78,14 @@ class AccountRecord(Struct, frozen=True):
 
         With DEBITS_MUST_NOT_EXCEED_CREDITS, what can be debited: balance - debits_pending + overdraft_limit.
         With CREDITS_MUST_NOT_EXCEED_DEBITS, what can be credited: -balance - credits_pending.
+        It is 0 beyond the limit, where a forced transfer or limit can put an account.
         """
         if self.status != "open":
             return 0
         if self.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
-            return self.balance - self.debits_pending + self.overdraft_limit
+            return max(0, self.balance - self.debits_pending + self.overdraft_limit)
         if self.flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
-            return -self.balance - self.credits_pending
+            return max(0, -self.balance - self.credits_pending)
         return None
 
 
@@ -90,6 +96,13 @@ class TransferRecord(Struct, frozen=True, gc=False):
     pending_status: the current state of a PENDING transfer; empty for every other kind.
     by: the name in its maker's token or certificate; "(local)" without TLS; "" if an older release made it.
     transaction_id: of the transaction that it is a leg of, or "".
+    value_date: as it was sent. None means the day of its timestamp.
+    hold_total: of an ADJUST and a successor: what the hold had captured and reserved after it, together. Otherwise 0.
+
+    Only lookups by id and `open_holds` tell the following. Elsewhere they are None, and `==` ignores them.
+    captured, remaining: of a hold: what its posts have moved, and what it still reserves. `amount` stays as placed.
+    expires_at: of a hold, nanoseconds since the epoch; 0 means never.
+    refunded: of a transfer that moved money: what its reversals have sent back.
     """
 
     id: str
@@ -107,9 +120,44 @@ class TransferRecord(Struct, frozen=True, gc=False):
     metadata: dict[str, str] = {}
     by: str = ""
     transaction_id: str = ""
+    value_date: date | None = None
+    hold_total: int = 0
+    captured: int | None = None
+    remaining: int | None = None
+    expires_at: int | None = None
+    refunded: int | None = None
 
     def __hash__(self) -> int:
         return hash(self.id)
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, TransferRecord):
+            return NotImplemented
+        return astuple(self)[:_COMPARED] == astuple(other)[:_COMPARED]
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    @property
+    def hold_id(self) -> str:
+        """The id of the hold that it places, continues, posts, adjusts or voids; "" for other transfers."""
+        return (self.id if self.flags & _PENDING else self.target_id if self.flags & _ENDING else "").partition(" ")[0]
+
+    @property
+    def is_successor(self) -> bool:
+        """Whether the ledger made it, to reserve the rest of a hold after an ADJUST or a post with KEEP_REST."""
+        return bool(self.flags & _PENDING) and " " in self.id
+
+
+_COMPARED: Final = TransferRecord.__struct_fields__.index("captured")
+
+
+class SentRecord(TransferRecord, frozen=True, gc=False, omit_defaults=True):
+    """As a node encodes it: the fields after these are left out while they are empty."""
+
+    metadata: dict[str, str]
+    by: str
+    transaction_id: str
 
 
 class BalanceRecord(Struct, frozen=True, gc=False):
@@ -198,6 +246,7 @@ class Change(Struct, frozen=True, omit_defaults=True, gc=False):
         `account.limit_set`, `account.metadata_set`: also the new `overdraft_limit`, or all of its new `metadata`.
         `transfer.made`, `transfer.reversed`, `hold.placed`, `hold.posted`, `hold.voided`: the new `transfer`.
         `hold.expired`: `transfer` is the hold.
+        A hold that goes on after a post or an ADJUST (`hold.voided`) is placed again by the next event.
         `transaction.made`: the `transaction`. It moves nothing itself: its legs are the events just before it.
         `admin.acted`: `act` is the sentence that `raftpay audit` shows.
     time: nanoseconds since the epoch. Imported events have their own times, so order events by `sequence`.
@@ -296,6 +345,17 @@ class TransferQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     newest_first: bool = False
     cursor: str = ""
     metadata: dict[str, str] | None = None
+
+
+class HoldsQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+    """Asks for the open holds, in the order in which they were placed or last changed.
+
+    account_id: only those that debit or credit it; "" for all.
+    """
+
+    account_id: str = ""
+    limit: int = 100
+    cursor: str = ""
 
 
 class AccountsQuery(Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):

@@ -111,7 +111,8 @@ class CreateAccountResult(Result):
     OVERDRAFT_LIMIT_INVALID = 20, DEFINITE, "AM12", (
         "Give an overdraft_limit from 0 to 2^63-1, and one above 0 only with DEBITS_MUST_NOT_EXCEED_CREDITS.")
     IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS = 21, DEFINITE, "DT01", (
-        "Import accounts in the order of their timestamps, each later than the last account created.")
+        "Import accounts in the order of their timestamps, each later than the last account created and any closed "
+        "period.")
     EXISTS_WITH_DIFFERENT_METADATA = 22, DEFINITE, "AM05", (
         "The account was opened with different metadata: change it with update_account, or use another id.")
     METADATA_INVALID = 23, DEFINITE, None, _METADATA_LIMITS
@@ -159,8 +160,8 @@ class CreateTransferResult(Result):
     ID_ALREADY_FAILED = 20, STATE, "AM05", (
         "A transfer with this id was refused before and stays refused: use a new id to try again.")
     FLAGS_ARE_MUTUALLY_EXCLUSIVE = 21, DEFINITE, None, (
-        "Choose one of PENDING, POST_PENDING, VOID_PENDING and REVERSAL; balancing and closing flags cannot be "
-        "combined with the last three.")
+        "Choose one of PENDING, POST_PENDING, VOID_PENDING, ADJUST and REVERSAL, and only the other flags that the "
+        "reference allows with it.")
     DEBIT_ACCOUNT_ID_INVALID = 22, DEFINITE, "AC02", (
         "Give a debit account of 1 to 64 printable ASCII characters without spaces, and none for a reversal.")
     CREDIT_ACCOUNT_ID_INVALID = 23, DEFINITE, "AC03", (
@@ -178,7 +179,8 @@ class CreateTransferResult(Result):
     CLOSING_TRANSFER_MUST_BE_PENDING = 30, DEFINITE, None, (
         "Add PENDING to CLOSING_DEBIT or CLOSING_CREDIT, so that a void can open the account again.")
     AMOUNT_INVALID = 31, DEFINITE, "AM12", (
-        "Give an amount from 0 to 2^63-1 minor units; only a post, a void or a reversal may leave it out.")
+        "Give an amount from 0 to 2^63-1 minor units; only a post, a void or a reversal may leave it out. "
+        "ADJUST may too, and TAKE_REST must.")
     REFERENCE_INVALID = 32, DEFINITE, None, "Shorten the reference to at most 140 characters."
     CODE_INVALID = 33, DEFINITE, None, "Give a code from 0 to 65535."
     DEBIT_ACCOUNT_NOT_FOUND = 34, STATE, "AC02", (
@@ -222,8 +224,8 @@ class CreateTransferResult(Result):
     EXCEEDS_REVERSIBLE_AMOUNT = 51, STATE, "AM02", (
         "All reversals together would exceed the transfer: reverse at most what is left of it, under a new id.")
     IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS = 52, DEFINITE, "DT01", (
-        "Import transfers in the order of their timestamps, each later than the last transfer created and the last "
-        "pending transfer that expired.")
+        "Import transfers in the order of their timestamps, each later than the last transfer created, the last "
+        "hold that expired and any closed period.")
     IMPORTED_EVENT_TIMESTAMP_MUST_POSTDATE_DEBIT_ACCOUNT = 53, DEFINITE, "DT01", (
         "The transfer is dated before its debit account was opened: correct one of the two timestamps.")
     IMPORTED_EVENT_TIMESTAMP_MUST_POSTDATE_CREDIT_ACCOUNT = 54, DEFINITE, "DT01", (
@@ -274,8 +276,8 @@ class CreateTransferResult(Result):
         "The id belongs to a transaction with different conditions: look it up, and use a new id if you mean another "
         "one.")
     LEGS_INVALID = 76, DEFINITE, None, (
-        "Give 1 to 256 legs that are neither LINKED nor IMPORTED, or no legs and the id of a transaction in "
-        "`reverses`.")
+        "Give 1 to 256 legs that are neither LINKED nor IMPORTED and have the same value_date, or no legs and the id "
+        "of a transaction in `reverses`.")
     LEG_ID_TAKEN = 77, DEFINITE, "AM05", (
         "The id of the leg is in use, or was refused before: look it up, and use new ids if you mean another payment.")
     REVERSED_TRANSACTION_NOT_FOUND = 78, STATE, "NOOR", (
@@ -286,6 +288,17 @@ class CreateTransferResult(Result):
         "The account of the condition does not exist: create it or correct it, then use a new id.")
     CONDITION_NOT_MET = 81, STATE, "AM14", (
         "After the legs, a balance would be outside the bounds of its condition: try again later under a new id.")
+    # Only for events with a value date, ADJUST or FORCED: clients of 0.3.0 do not know these.
+    EXISTS_WITH_DIFFERENT_VALUE_DATE = 82, DEFINITE, "AM05", _taken("a different value_date")
+    VALUE_DATE_OUT_OF_RANGE = 83, STATE, "DT01", (
+        "Give a value_date from 1970-01-02 up to the day on which the ledger books the transfer, under a new id.")
+    PERIOD_CLOSED = 84, DEFINITE, "DT01", (
+        "The value_date is in a closed period, whose figures never change: give a later one, or none for today.")
+    TOTAL_BELOW_CAPTURED = 85, DEFINITE, "AM09", (
+        "The new total of a hold includes its captures: give at least their sum, or void the hold and refund them.")
+    ACCOUNT_NOT_EMPTY = 86, STATE, None, (
+        "Only an account without a balance and other holds can be closed for good: void the closing hold, empty it, "
+        "and close it again under new ids.")
 
 
 class OperatorResult(Result):
@@ -296,7 +309,7 @@ class OperatorResult(Result):
     OVERDRAFT_LIMIT_INVALID = 2, DEFINITE, "AM12", (
         "Give an overdraft_limit from 0 to 2^63-1, to an account with DEBITS_MUST_NOT_EXCEED_CREDITS.")
     OVERDRAFT_LIMIT_BELOW_USE = 3, STATE, "AM14", (
-        "The account is overdrawn by more than that: give a higher overdraft_limit, or fund the account first.")
+        "The account is overdrawn by more than that: give a higher overdraft_limit, fund it first, or force the limit.")
     METADATA_INVALID = 4, DEFINITE, None, _METADATA_LIMITS
 
 
@@ -313,3 +326,7 @@ class SettingResult(Result):
     DONE = 0, OK, None, "Done: the setting has this value."
     CONFLICT = 1, DEFINITE, None, "The setting does not have the expected value: read it again."
     NO_ROOM = 2, DEFINITE, None, "The setting has more than 4,096 bytes, or there are 4,096 of its kind already."
+    INVALID = 3, DEFINITE, None, "Give a day from 1970-01-02 on, or an offset of at most 14 hours from UTC."
+    DAY_NOT_OVER = 4, STATE, None, "Only a day that is over can be closed: give an earlier one, or wait."
+    PERIOD_CLOSED = 5, DEFINITE, None, (
+        "That would change a closed period, which is never reopened: close only later days, and keep the day offset.")

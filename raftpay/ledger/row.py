@@ -57,15 +57,18 @@ class Movement(Struct, frozen=True, array_like=True, gc=False):
     debit, credit: account rows.
     amount: minor units; for a void or an expiry, what was released.
     timestamp: nanoseconds. Ascends from row to row, except for some imports (see Movements.is_overtaken).
-    flags: as sent (bits of TransferFlag), or only EXPIRY, or only NOTE.
+    flags: as sent (bits of TransferFlag; transfers.py has two exceptions), or only EXPIRY, or only NOTE.
     link: for a PENDING row its slot, the number under which Pendings knows it; for a row with a target the target's
         row; otherwise NO_LINK.
     target_id, target_amount: id and amount of the transfer that was posted, voided, reversed or has expired; "" and 0
         if there is none. A post, void or expiry takes the target's amount off the pending balances.
-    timeout_s: for a PENDING row, 0 means never; 0 for all others.
+    timeout_s: for a PENDING row, 0 means never; a successor's is rounded up. As sent for an ADJUST; else 0.
     caller: the name of whoever asked for it; "" for an expiry.
     metadata: as metadata.text_of writes it.
     transaction_id: of a leg.
+    value_date: the number of a day (days.py); 0 if none was sent.
+    hold_total: of an ADJUST and a successor (successors.py): what the hold has captured and reserves, together.
+    expires_at: of a successor, nanoseconds; 0 means never.
     """
 
     row: int
@@ -84,6 +87,9 @@ class Movement(Struct, frozen=True, array_like=True, gc=False):
     caller: Annotated[str, Column("callers", TEXT, since=4)] = ""
     metadata: Annotated[str, Column("metadata", TEXT, since=4)] = ""
     transaction_id: Annotated[str, Column("transaction_ids", TEXT, since=4)] = ""
+    value_date: Annotated[int, Column("value_dates", UINT16, since=5)] = 0
+    hold_total: Annotated[int, Column("hold_totals", INT64, since=5)] = 0
+    expires_at: Annotated[int, Column("deadlines", INT64, since=5)] = 0
 
 
 COLUMNS: Final[tuple[Column, ...]] = tuple(
@@ -134,6 +140,9 @@ class Cells:
     links: "array[int]"
     target_amounts: "array[int]"
     timeouts: "array[int]"
+    value_dates: "array[int]"
+    hold_totals: "array[int]"
+    deadlines: "array[int]"
 
     def __init__(self, columns: Iterable[Sequence[int] | Sequence[str]] | None = None) -> None:
         """columns: one for each of the table, which it takes over; None for no rows."""
@@ -179,7 +188,8 @@ class Cells:
             return
         for column in LATER_COLUMNS:
             cells = getattr(self, column.plural)
-            cells.extend([column.default] * (len(self.ids) - len(cells)))
+            default = [""] if column.type == TEXT else array(column.type, [0])
+            cells.extend(default * (len(self.ids) - len(cells)))
 
     def only(self, is_kept: Sequence[int]) -> "Cells":
         """A copy of the rows whose entry in `is_kept` is 1."""

@@ -5,6 +5,7 @@ the end with a default, so that entries of older releases stay readable. No rule
 amount is an integer, the ledger says whether it is valid.
 """
 
+from datetime import date
 from enum import IntEnum, IntFlag
 from typing import Annotated, Final, Literal
 
@@ -18,6 +19,8 @@ COMMAND_VERSION_MIN: Final = 1
 CALLERS_VERSION: Final = 4
 # The first version with settings.
 SETTINGS_VERSION: Final = 5
+# The first version with value dates and the flags from FORCED on.
+CARDS_VERSION: Final = 5
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -45,6 +48,8 @@ ACTS: Final = "raftpay acts"
 Unsigned = Annotated[int, Meta(ge=0)]
 # What can be withheld from a limited payer: to end holds in its favour, and to change the metadata of its accounts.
 Right = Literal["capture", "metadata"]
+# What a payer for all accounts has only if it is granted: to send FORCED transfers.
+ExtraRight = Literal["force"]
 
 
 class AccountFlag(IntFlag):
@@ -63,7 +68,7 @@ class AccountFlag(IntFlag):
 
 
 class TransferFlag(IntFlag):
-    """The kind of a transfer. Combine with `|`; docs/guides/ledger.md has an example of each."""
+    """The kind of a transfer. Combine with `|`; docs/guides/ledger.md and cards.md have an example of each."""
 
     LINKED = 1
     """Takes effect together with the next transfer of the batch, or not at all."""
@@ -87,6 +92,14 @@ class TransferFlag(IntFlag):
     """Sends back target_id, a posted transfer: all of it, or the given amount."""
     MAKER_ONLY = 1024
     """With PENDING: only the token or certificate that made it may post or void it."""
+    FORCED = 2048
+    """A transfer, post or reversal that no limit or freeze declines. A post may exceed its hold. Needs a right."""
+    KEEP_REST = 4096
+    """With POST_PENDING: the rest stays reserved, under the same id and deadline."""
+    ADJUST = 8192
+    """Gives the hold target_id a new total (amount, with captures), a new deadline (timeout_s from now), or both."""
+    TAKE_REST = 65536
+    """Without an amount: empties the debit account, overdraft aside. With REVERSAL: sends back what is left."""
 
 
 class Account(Struct, frozen=True, array_like=True, gc=False):
@@ -116,12 +129,13 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
     """A request to move money from one account to another.
 
     debit_account, credit_account: may be empty for a post or void (the target has them), must be empty for a reversal.
-    amount: minor units; None means the target's (post, void, reversal).
+    amount: minor units; None means the target's (post, void, reversal, ADJUST), or TAKE_REST.
     currency: empty means that of the accounts.
-    target_id: the transfer to post, void or reverse.
-    timeout_s: with PENDING, seconds until it expires; 0 means never.
+    target_id: the transfer to post, void, adjust or reverse.
+    timeout_s: with PENDING, seconds until it expires; 0 means never. With ADJUST, 0 keeps the deadline.
     timestamp: 0, or with IMPORTED the transfer's own time in nanoseconds since the epoch.
     metadata: as of an account. A post, void or reversal without any gets its target's.
+    value_date: the day on which it counts, if not the day on which it is booked. Not in the future or a closed period.
     """
 
     id: str
@@ -136,6 +150,7 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
     timeout_s: Unsigned = 0
     timestamp: Unsigned = 0
     metadata: dict[str, str] | None = None
+    value_date: date | None = None
 
 
 class Condition(Struct, frozen=True, array_like=True, gc=False):
@@ -155,7 +170,7 @@ class Transaction(Struct, frozen=True, array_like=True):
 
     id: as of a transfer. Transfers, legs and transactions share one space of ids.
     legs: 1-256, applied in order; not LINKED or IMPORTED. Those with the id "" are named `ID/0`, `ID/1`, ... by their
-        index, which must fit into 64 characters.
+        index, which must fit into 64 characters. All have the same value_date.
     conditions: up to 16.
     metadata: every leg gets these pairs too, unless it has the key itself.
     reverses: instead of legs, the id of a transaction to undo, from its last leg to its first.
@@ -182,6 +197,8 @@ class OperatorAction(IntEnum):
     """Allow transfers again."""
     SET_OVERDRAFT_LIMIT = 3
     """Change how far below zero it may go."""
+    FORCE_OVERDRAFT_LIMIT = 4
+    """The same, even below what it has drawn. Until it is within the limit again, new debits are declined."""
 
 
 class CreateAccounts(Struct, frozen=True, array_like=True, tag=1):
@@ -212,7 +229,7 @@ class UpdateAccount(Struct, frozen=True, array_like=True, tag=7):
 
 
 class Operate(Struct, frozen=True, array_like=True, tag=3):
-    """An operator's action on one account. overdraft_limit is used only by SET_OVERDRAFT_LIMIT."""
+    """An operator's action on one account. overdraft_limit is used only by those that set it."""
 
     action: OperatorAction
     account_id: str
@@ -224,7 +241,8 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
     """What the bearer of a name may do. The ledger only keeps it, so that all nodes go by the same list.
 
     role: the value of an operations.Role; "" once access was taken back. A name is never used again after that.
-        Since version 5, each right that is withheld follows it after " -", as in "payer -capture".
+        Since version 5, each right that is withheld follows it after " -", as in "payer -capture", or each
+        extra right after " +".
     token: the SHA-256 of the token by which its bearer is known; empty once access was taken back.
     accounts: the prefix of the only account ids that the role is good for; "" for all. Since version 4 it is kept
         when access is taken back, because it tells whose that name's holds are.
@@ -237,11 +255,18 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
 
     @property
     def plain_role(self) -> str:
-        return self.role.partition(" -")[0]
+        return self.role.partition(" ")[0]
 
     @property
     def withheld(self) -> tuple[str, ...]:
         return tuple(self.role.split(" -")[1:])
+
+    @property
+    def extra(self) -> tuple[str, ...]:
+        return tuple(self.role.split(" +")[1:])
+
+    def with_extra(self, *rights: ExtraRight) -> "Access":
+        return Access(self.name, " +".join((self.role, *sorted(set(rights)))), self.token, self.accounts)
 
     def without(self, *rights: Right) -> "Access":
         return Access(self.name, " -".join((self.role, *sorted(set(rights)))), self.token, self.accounts)

@@ -12,6 +12,7 @@ applying_metadata.pxi  metadata as it is stored
 applying_commands.pxi  TransferCommand: reading a log entry
 applying_books.pxi     entering rows and taking them back, as books.py
 applying_receipts.pxi  the receipt of a transaction
+applying_checks.pxi    the results, and the checks that need only a row and the balances
 applying_rules.pxi     Engine: the checks, chains and transactions, as create_transfers.py, batches.py and
                        create_transactions.py
 
@@ -26,7 +27,7 @@ from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_GET_SIZE, PyBy
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport int8_t, int32_t, uint8_t, uint16_t, uint32_t
 from libc.stdio cimport sprintf
-from libc.string cimport memcmp, memcpy, memmove
+from libc.string cimport memchr, memcmp, memcpy, memmove
 
 ctypedef long long int64
 ctypedef unsigned long long uint64
@@ -117,9 +118,15 @@ cdef enum:
     IMPORTED = 256
     REVERSAL = 512
     MAKER_ONLY = 1024
+    FORCED = 2048
+    KEEP_REST = 4096
+    ADJUST = 8192
     NOTE = 16384
     EXPIRY = 32768
-    HAS_METADATA = 65536  # ledger/logged.py
+    HAS_METADATA = 1 << 24  # ledger/logged.py
+    HAS_VALUE_DATE = 1 << 25
+    CARD_FLAGS = FORCED | KEEP_REST | ADJUST  # TAKE_REST is left to Python.
+    SUCCESSOR = PENDING | KEEP_REST
     BALANCING = BALANCING_DEBIT | BALANCING_CREDIT
     CLOSING = CLOSING_DEBIT | CLOSING_CREDIT
     ENDING = POST | VOID | EXPIRY
@@ -143,4 +150,5 @@ include "applying_metadata.pxi"
 include "applying_commands.pxi"
 include "applying_books.pxi"
 include "applying_receipts.pxi"
+include "applying_checks.pxi"
 include "applying_rules.pxi"

@@ -2,10 +2,39 @@
 
 cdef struct Row:
     # A Movement of ledger/row.py. Its texts are valid until their column grows.
-    int64 row, amount, timestamp, link, target_amount, timeout_s
+    int64 row, amount, timestamp, link, target_amount, timeout_s, hold_total, expires_at
     int32_t debit, credit
-    uint16_t code, flags
+    uint16_t code, flags, value_date
     Span id, reference, target_id, caller, metadata, transaction_id
+
+
+cdef inline bint _is_successor(int flags) noexcept:
+    return flags & SUCCESSOR == SUCCESSOR
+
+
+cdef inline int64 _expiry_of(Row *hold) noexcept:
+    return hold.expires_at or (hold.timestamp + hold.timeout_s * NANOSECONDS if hold.timeout_s else 0)
+
+
+cdef inline int64 _captured_before(Row *hold) noexcept:
+    return hold.hold_total - hold.amount if hold.flags & KEEP_REST else 0
+
+
+cdef Span _next_id(char *to, Span row_id) noexcept:
+    """As successors.next_id. to: has room for two bytes more."""
+    cdef Py_ssize_t size = row_id.size, place = size - 1
+    memcpy(to, row_id.at, size)
+    if _hold_id(row_id).size == size:
+        to[size], to[size + 1] = c' ', c'1'
+        return Span(to, size + 2)
+    while to[place] == c'9':
+        to[place] = c'0'
+        place -= 1
+    if to[place] == c' ':
+        to[size], to[place + 1] = c'0', c'1'
+        return Span(to, size + 1)
+    to[place] += 1
+    return Span(to, size)
 
 
 cdef inline int64 _pending_change(int flags, int64 amount, int64 reserved) noexcept:
@@ -29,6 +58,7 @@ cdef class View:
     cdef object cells, last
     cdef Texts ids, references, target_ids, callers, metadata, transaction_ids
     cdef array debits, credits, amounts, timestamps, codes, flags, links, target_amounts, timeouts, rows
+    cdef array value_dates, hold_totals, deadlines
     cdef tuple numbers
     cdef int64 first, ended
 
@@ -38,11 +68,11 @@ cdef class View:
         self.callers, self.metadata, self.transaction_ids = cells.callers, cells.metadata, cells.transaction_ids
         self.numbers = (
             cells.debits, cells.credits, cells.amounts, cells.timestamps, cells.codes, cells.flags, cells.links,
-            cells.target_amounts, cells.timeouts,
+            cells.target_amounts, cells.timeouts, cells.value_dates, cells.hold_totals, cells.deadlines,
         )
         (
             self.debits, self.credits, self.amounts, self.timestamps, self.codes, self.flags, self.links,
-            self.target_amounts, self.timeouts,
+            self.target_amounts, self.timeouts, self.value_dates, self.hold_totals, self.deadlines,
         ) = self.numbers
         for column in self.numbers:
             assert len(column) == len(self.ids)
@@ -80,11 +110,13 @@ cdef class View:
         row.code, row.flags = self.codes.data.as_ushorts[place], self.flags.data.as_ushorts[place]
         row.link, row.timeout_s = self.links.data.as_longlongs[place], self.timeouts.data.as_longlongs[place]
         row.target_amount = self.target_amounts.data.as_longlongs[place]
+        row.value_date = self.value_dates.data.as_ushorts[place]
+        row.hold_total, row.expires_at = self.hold_totals.data.as_longlongs[place], self.deadlines.data.as_longlongs[place]
         return 0
 
     cdef int reserve(self, TransferCommand command) except -1:
         # Without the spare cells, the columns of a full batch lie 64 KiB apart, and evict each other from the cache.
-        cdef Py_ssize_t count = command._count + command._whole_count + SPARE_CELLS
+        cdef Py_ssize_t count = command._count + command._whole_count + command._successors + SPARE_CELLS
         for column in self.numbers:
             _reserve(<array>column, count)
         self.ids.reserve(command._id_bytes)
@@ -111,6 +143,9 @@ cdef class View:
         _append[int64](self.links, row.link)
         _append[int64](self.target_amounts, row.target_amount)
         _append[int64](self.timeouts, row.timeout_s)
+        _append[uint16_t](self.value_dates, row.value_date)
+        _append[int64](self.hold_totals, row.hold_total)
+        _append[int64](self.deadlines, row.expires_at)
         return 0
 
     cdef int take_back(self) except -1:
@@ -277,7 +312,7 @@ cdef class Tables:
     cdef object _books, _transfers, _pendings, _remains, _reversed
     cdef list _histories, _firsts, _first_slots, _part_rows, _part_slots
     cdef dict _checkpoints, _views
-    cdef IdRows _rows
+    cdef IdRows _rows, _newest
     cdef Deadlines _deadlines
     cdef View _open
     cdef array _pending_rows
@@ -292,7 +327,7 @@ cdef class Tables:
         self._firsts, self._first_slots = transfers.firsts, transfers.first_slots
         self._part_rows, self._part_slots = transfers.remains.first_rows, transfers.remains.first_slots
         self._histories, self._checkpoints = books.histories.rows, books.histories.checkpoints
-        self._deadlines, self._views = books.pendings.deadlines, {}
+        self._deadlines, self._newest, self._views = books.pendings.deadlines, transfers.newest, {}
 
     cdef int _begin(self) except -1:
         block = self._transfers.open
@@ -356,12 +391,22 @@ cdef class Tables:
             place += 1
         return False
 
+    cdef inline bint _find_target(self, uint64 fingerprint, Span id_, Row *row) except -1:
+        """Movements.target, among the rows in memory."""
+        cdef uint64 place = fingerprint
+        while self._newest.slot(place).number:
+            if self._newest.slot(place).fingerprint == fingerprint:
+                self._read(self._newest.slot(place).number - 1, row)
+                if _is_same(_hold_id(row.id), id_):
+                    return True
+            place += 1
+        return self._find(fingerprint, id_, row)
+
     cdef int _prefetch_row(self, uint64 fingerprint, int step, Event *event) except -1:
-        """Loads what `_find` will read, in two steps. The second notes in the event which accounts the row has."""
-        cdef uint64 slot = fingerprint
-        while self._rows.slot(slot).number and self._rows.slot(slot).fingerprint != fingerprint:
-            slot += 1
-        cdef int64 row = self._rows.slot(slot).number - 1
+        """Loads what `_find_target` will read, in two steps. The second notes in the event which accounts it has."""
+        cdef int64 row = self._newest.likely_row(fingerprint)
+        if row < 0:
+            row = self._rows.likely_row(fingerprint)
         if row < 0:
             return 0
         cdef View view = self._view_of(row)
@@ -393,7 +438,7 @@ cdef class Tables:
             _append[int64](self._pending_rows, row.row)
             self._opened += 1
             if row.timeout_s:
-                self._deadlines.add(row.timestamp + row.timeout_s * NANOSECONDS, row.link)
+                self._deadlines.add(_expiry_of(row), row.link)
             self._set_closed(row, True)
         elif target != NULL:
             row.link, row.target_amount, row.target_id = target.row, target.amount, target.id
@@ -415,6 +460,28 @@ cdef class Tables:
         )
         return 0
 
+    cdef int _continue_hold(self, Row *ending, uint64 fingerprint) except -1:
+        """Books.continue_hold. ending: the last row. fingerprint: of the hold's id."""
+        cdef char id_[ID_LENGTH_MAX + 32]
+        cdef Row row
+        self._read(ending.link, &row)
+        assert row.id.size + 2 <= <Py_ssize_t>sizeof(id_)
+        if row.flags & KEEP_REST:
+            self._newest.slot_of(fingerprint, row.row).number = ending.row + 2
+        else:
+            self._newest.reserve(1)
+            self._newest.put(fingerprint, ending.row + 1)
+        cdef int64 captured = _captured_before(&row)
+        if ending.flags & ADJUST:
+            row.hold_total, row.amount = ending.hold_total, ending.hold_total - captured
+        else:
+            row.hold_total, row.amount = captured + row.amount, row.amount - ending.amount
+        row.expires_at = _expiry_of(ending) or _expiry_of(&row)
+        row.timeout_s = (row.expires_at - ending.timestamp - 1) // NANOSECONDS + 1 if row.expires_at else 0
+        row.id, row.timestamp, row.transaction_id = _next_id(id_, row.id), ending.timestamp, ending.transaction_id
+        row.flags, row.value_date = SUCCESSOR | row.flags & MAKER_ONLY | ending.flags & LINKED, 0
+        return self._enter(&row, NULL, _fingerprint(row.id))
+
     cdef int _note_transaction(self, TransferCommand command, Whole *whole, Span caller, int64 first) except -1:
         """Books.note for a transaction. first: the place of its first leg in the open block."""
         cdef Row row
@@ -422,13 +489,25 @@ cdef class Tables:
         row.reference = command.span(whole.reference)
         row.target_id = row.transaction_id = Span(NULL, 0)
         row.debit = row.credit = self._open.debits.data.as_ints[first]
-        row.amount = row.target_amount = row.timeout_s = 0
+        row.amount = row.target_amount = row.timeout_s = row.value_date = row.hold_total = row.expires_at = 0
         row.timestamp, row.code, row.flags, row.link = self._last_timestamp, TRANSACTION, NOTE, self._open.first + first
         self._rows.put(whole.fingerprint, self._open.first + self._open.count())
         self._noted += 1
         return self._open.append(&row)
 
-    cdef int _take_back(self, uint64 fingerprint) except -1:
+    cdef int _take_back(self, Event *event) except -1:
+        """Undoes the last event, which has entered one row or two."""
+        cdef Py_ssize_t last = self._open.count() - 1
+        cdef Row ending
+        if _is_successor(self._open.flags.data.as_ushorts[last]):
+            self._open.read(last - 1, &ending)
+            self._newest.remove(event.target_fingerprint, ending.row + 1)
+            if ending.target_id.size > event.target_id.size:
+                self._newest.put(event.target_fingerprint, ending.link)
+            self._take_back_row(_fingerprint(self._open.ids.span(last)))
+        return self._take_back_row(event.fingerprint)
+
+    cdef int _take_back_row(self, uint64 fingerprint) except -1:
         """Books._take_back. fingerprint: of the last row's id."""
         cdef Row row, target
         self._open.read(self._open.count() - 1, &row)

@@ -85,23 +85,49 @@ def scan_transactions(events):
         PyBuffer_Release(&view)
 
 
-cdef Py_ssize_t _count_legs(Log log) except -1:
+cdef tuple _count_legs(Log log):
     cdef Event event
     cdef Text metadata
     cdef uint32_t fields, legs
     cdef Py_ssize_t count = 0
+    cdef int flags = 0
     for _ in range(_read_array(&log)):
         _read_leg_head(&log, &fields, &legs)
         for _ in range(0 if log.is_odd else legs):
             _read_event(&log, &event)
             _expect(&log, event.is_clean)
+            flags |= _scanned_flags(&event)
         _expect(&log, fields < 3 or not _read_array(&log))
         metadata = _read_metadata(&log) if fields > 3 else Text(0, 0)
         _expect(&log, fields < 5 or not _read_text(&log).size)
         if log.is_odd or (metadata.size and not _is_metadata(log.payload, metadata)):
-            return 0
+            return 0, 0
         count += legs
-    return count if log.at == log.end and not log.is_odd else 0
+    return count if log.at == log.end and not log.is_odd else 0, flags
+
+
+def pack_transactions(bytes transactions not None):
+    """For logged.encode_transactions; None if that must do it. transactions: as msgspec encodes them."""
+    cdef Log log = Log(transactions, 0, <uint32_t>len(transactions), len(transactions) > PAYLOAD_BYTES_MAX)
+    cdef bytes made = PyBytes_FromStringAndSize(NULL, len(transactions))
+    cdef char *to = PyBytes_AS_STRING(made)
+    cdef uint32_t fields, legs, size = 0, done = 0
+    cdef bint are_valid
+    cdef Event event
+    for _ in range(_read_array(&log)):
+        _read_leg_head(&log, &fields, &legs)
+        memcpy(to + size, log.payload + done, log.at - done)
+        size += log.at - done
+        for _ in range(0 if log.is_odd else legs):
+            size += _pack_event(&log, &event, to + size)
+        done = log.at
+        _read_conditions(&log, &are_valid)
+        _read_metadata(&log)
+        _read_text(&log)
+        if log.is_odd or fields != 5:
+            return None
+    memcpy(to + size, log.payload + done, log.end - done)
+    return made[: size + log.end - done]
 
 
 @cython.final
@@ -115,6 +141,7 @@ cdef class TransferCommand:
     _events: the transfers and legs. _wholes: the transactions.
     _decode, _decode_whole: make Transfers of a msgpack array, and a Transaction.
     _id_bytes, _reference_bytes, _target_bytes: how long those texts are together.
+    _successors: how many its events may enter.
     """
 
     cdef readonly int64 time
@@ -126,7 +153,7 @@ cdef class TransferCommand:
     cdef bytearray _memory, _whole_memory, _made
     cdef Event *_events
     cdef Whole *_wholes
-    cdef Py_ssize_t _size, _count, _whole_count, _made_size, _id_bytes, _reference_bytes, _target_bytes
+    cdef Py_ssize_t _size, _count, _whole_count, _made_size, _id_bytes, _reference_bytes, _target_bytes, _successors
 
     def __len__(self):
         return self._size
@@ -253,6 +280,7 @@ cdef class TransferCommand:
             leg = &self._events[place]
             if not leg.id.size:
                 leg.id = self._made_id(log, whole.id, place - whole.first)
+            whole.is_usual &= leg.value_date == self._events[whole.first].value_date
             if not whole.is_usual or leg.flags & LINKED or leg.id.size > ID_LENGTH_MAX:
                 leg.is_usual = False
             elif leg.metadata.size:
@@ -311,6 +339,7 @@ cdef class TransferCommand:
             self._id_bytes += event.id.size
             self._reference_bytes += event.reference.size
             self._target_bytes += event.target_id.size
+            self._successors += event.flags & (KEEP_REST | ADJUST) != 0
         for place in range(self._whole_count):
             self._wholes[place].fingerprint = _fingerprint(self.span(self._wholes[place].id))
             self._id_bytes += self._wholes[place].id.size

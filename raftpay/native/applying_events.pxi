@@ -9,7 +9,7 @@ cdef struct Event:
     Text id, debit_account, credit_account, reference, currency, target_id
     Text metadata  # a msgpack map of texts, until TransferCommand puts the stored text here; empty for no pairs
     int64 amount, timeout_s  # amount: NO_AMOUNT for None
-    uint16_t code, flags
+    uint16_t code, flags, value_date  # value_date: as in a row
     # is_clean: every field is within its limits, so the full decoder accepts it, too.
     # is_usual: moreover, it passes all checks of form and is no import.
     uint8_t is_clean, is_usual
@@ -150,16 +150,45 @@ cdef bint _is_metadata(const uint8_t *payload, Text metadata) except -1:
     return pairs <= METADATA_PAIRS_MAX
 
 
+cdef int _read_date(Log *log) noexcept:
+    """As days.day_number; -1 unless it is a date from 1971 to 2099, in which every fourth year is a leap year."""
+    cdef Span text = _span(log.payload, _read_text(log))
+    cdef int place, number = 0
+    if text.size != 10 or text.at[4] != c'-' or text.at[7] != c'-':
+        return -1
+    for place in range(10):
+        if place != 4 and place != 7:
+            if not c'0' <= text.at[place] <= c'9':
+                return -1
+            number = 10 * number + text.at[place] - c'0'
+    cdef int year = number // 10000, month = number // 100 % 100, day = number % 100
+    if not (1971 <= year <= 2099 and 1 <= month <= 12):
+        return -1
+    if not 1 <= day <= _days_before(year, month + 1) - _days_before(year, month):
+        return -1
+    return 365 * (year - 1970) + (year - 1969) // 4 + _days_before(year, month) + day - 1
+
+
+cdef inline int _days_before(int year, int month) noexcept:
+    """In that year. month: 1 to 13."""
+    return (367 * month - 362) // 12 - (0 if month < 3 else 2 if year % 4 else 1)
+
+
+cdef inline bint _skip_none(Log *log) noexcept:
+    cdef bint is_none = log.at < log.end and log.payload[log.at] == 0xC0
+    log.at += is_none
+    return is_none
+
+
 cdef inline int _read_event(Log *log, Event *event) except -1:
     """The fields are those of ledger/types.py, in their order; the last ones may be missing."""
     event.whole.start = log.at
     cdef uint32_t fields = _read_array(log)
-    _expect(log, 4 <= fields <= 12)
+    _expect(log, 4 <= fields <= 13)
     event.id = _read_text(log)
     event.debit_account = _read_text(log)
     event.credit_account = _read_text(log)
-    cdef bint is_none = log.at < log.end and log.payload[log.at] == 0xC0
-    log.at += is_none
+    cdef bint is_none = _skip_none(log)
     event.amount = NO_AMOUNT if is_none else _read_number(log)
     cdef int64 code = _read_number(log) if fields > 4 else 0
     cdef int64 flags = _read_number(log) if fields > 5 else 0
@@ -169,6 +198,8 @@ cdef inline int _read_event(Log *log, Event *event) except -1:
     event.timeout_s = _read_number(log) if fields > 9 else 0
     cdef int64 timestamp = _read_number(log) if fields > 10 else 0
     event.metadata = _read_metadata(log) if fields > 11 else Text(0, 0)
+    cdef int day = _read_date(log) if fields > 12 and not _skip_none(log) else 0
+    event.value_date = <uint16_t>day
     event.code, event.flags, event.whole.size = <uint16_t>code, <uint16_t>flags, log.at - event.whole.start
     event.is_clean = (
         (is_none or event.amount >= 0)
@@ -176,6 +207,7 @@ cdef inline int _read_event(Log *log, Event *event) except -1:
         and flags == event.flags
         and event.timeout_s >= 0
         and timestamp >= 0
+        and day >= 0
         and _is_id_or_empty(log, event.id)
         and _is_id_or_empty(log, event.debit_account)
         and _is_id_or_empty(log, event.credit_account)
@@ -189,14 +221,20 @@ cdef inline int _read_event(Log *log, Event *event) except -1:
 
 
 cdef inline bint _has_valid_form(Event *event) noexcept:
-    """As create_transfers.check_form, for a clean event. It compares fingerprints, so it may refuse a valid one."""
+    """As transfer_form.check_form, for a clean event. It compares fingerprints, so it may refuse a valid one."""
     cdef int flags = event.flags & ~LINKED
     if not event.id.size or (event.debit_account.size and event.debit_fingerprint == event.credit_fingerprint):
         return False
-    if flags == POST or flags == VOID or flags == REVERSAL:
+    if flags & POST:
+        flags &= ~(FORCED | KEEP_REST)
+    elif flags & ~REVERSAL == FORCED:
+        flags &= ~FORCED
+    if flags == POST or flags == VOID or flags == REVERSAL or flags == ADJUST:
+        if event.timeout_s and flags != ADJUST:
+            return False
         if flags == REVERSAL and (event.debit_account.size or event.credit_account.size):
             return False
-        return event.target_id.size != 0 and event.target_fingerprint != event.fingerprint and not event.timeout_s
+        return event.target_id.size != 0 and event.target_fingerprint != event.fingerprint
     if not event.debit_account.size or not event.credit_account.size or event.target_id.size:
         return False
     if event.amount == NO_AMOUNT or flags & ~(PENDING | BALANCING | CLOSING | MAKER_ONLY):
@@ -206,6 +244,10 @@ cdef inline bint _has_valid_form(Event *event) noexcept:
 
 cdef inline uint64 _fingerprint(Span text) noexcept:
     return hash_of(text.at, text.size) if text.size else 0
+
+
+cdef inline int _scanned_flags(Event *event) noexcept:
+    return event.flags | (HAS_METADATA if event.metadata.size else 0) | (HAS_VALUE_DATE if event.value_date else 0)
 
 
 def scan_transfers(events):
@@ -226,8 +268,21 @@ cdef tuple _scan(Log log):
         _read_event(&log, &event)
         if log.is_odd or not event.is_clean:
             return 0, 0, 0
-        flags, last_flags = flags | event.flags | (HAS_METADATA if event.metadata.size else 0), event.flags
+        flags, last_flags = flags | _scanned_flags(&event), event.flags
     return count if log.at == log.end else 0, flags, last_flags
+
+
+cdef inline uint32_t _pack_event(Log *log, Event *event, char *to) except? 0:
+    """Copies the next one as logged.encode_events does. Returns its size."""
+    _read_event(log, event)
+    _expect(log, not log.is_odd and event.is_clean and log.payload[event.whole.start] == 0x9D)
+    if log.is_odd:
+        return 0
+    # None and {} take one byte.
+    cdef uint32_t empty = 0 if event.value_date else 1 if event.metadata.size else 2
+    memcpy(to, log.payload + event.whole.start, event.whole.size - empty)
+    to[0] = <char>(0x9D - empty)
+    return event.whole.size - empty
 
 
 def pack_transfers(bytes transfers not None):
@@ -235,16 +290,12 @@ def pack_transfers(bytes transfers not None):
     cdef Log log = Log(transfers, 0, <uint32_t>len(transfers), len(transfers) > PAYLOAD_BYTES_MAX)
     cdef bytes made = PyBytes_FromStringAndSize(NULL, len(transfers))
     cdef char *to = PyBytes_AS_STRING(made)
-    cdef uint32_t count = _read_array(&log), size = 0, end
+    cdef uint32_t count = _read_array(&log), size = 0
     cdef int flags = 0, last_flags = 0
     cdef Event event
     for _ in range(count):
-        _read_event(&log, &event)
-        if log.is_odd or not event.is_clean or log.payload[event.whole.start] != 0x9C:
+        size += _pack_event(&log, &event, to + size)
+        if log.is_odd:
             return None
-        # None and {} take one byte.
-        end = event.whole.size - (not event.metadata.size)
-        memcpy(to + size, log.payload + event.whole.start, end)
-        to[size] = <char>(0x9C if event.metadata.size else 0x9B)
-        size, flags, last_flags = size + end, flags | event.flags, event.flags
+        flags, last_flags = flags | event.flags, event.flags
     return (made[:size], flags, last_flags) if log.at == log.end and not log.is_odd else None

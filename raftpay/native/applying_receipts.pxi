@@ -42,11 +42,15 @@ cdef bytes _receipt(char *start, View block, Py_ssize_t first, list names, Balan
     """start: has room for it. The legs are the rows of the block from this place on. names: of all accounts."""
     cdef int32_t touched[2 * LEGS_MAX]
     cdef int32_t account
-    cdef Py_ssize_t place, side, known, count = 0
-    assert 0 < block.count() - first <= LEGS_MAX
-    cdef char *to = _put_number(_put_array(start, 6), block.timestamps.data.as_longlongs[first])
-    to = _put_array(to, block.count() - first)
+    cdef Py_ssize_t place, side, known, count = 0, legs = 0
     for place in range(first, block.count()):
+        legs += not _is_successor(block.flags.data.as_ushorts[place])
+    assert 0 < legs <= LEGS_MAX
+    cdef char *to = _put_number(_put_array(start, 6), block.timestamps.data.as_longlongs[first])
+    to = _put_array(to, legs)
+    for place in range(first, block.count()):
+        if _is_successor(block.flags.data.as_ushorts[place]):
+            continue
         to = _put_id(_put_array(to, 4), block.ids.span(place))
         for side in range(2):
             account = block.credits.data.as_ints[place] if side else block.debits.data.as_ints[place]

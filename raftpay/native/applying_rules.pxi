@@ -1,77 +1,5 @@
 # The checks of transfers and their chains, as ledger/create_transfers.py and ledger/batches.py. Part of applying.pyx.
 
-# The results that are given here, of CreateTransferResult. Where another one may be due, Python is asked.
-cdef enum:
-    ASK = 255
-    CREATED = 0
-    LINKED_EVENT_FAILED = 1
-    EXISTS = 19
-    ID_ALREADY_FAILED = 20
-    DEBIT_ACCOUNT_NOT_FOUND = 34
-    CREDIT_ACCOUNT_NOT_FOUND = 35
-    PENDING_TRANSFER_NOT_FOUND = 38
-    EXCEEDS_PENDING_TRANSFER_AMOUNT = 44
-    PENDING_TRANSFER_ALREADY_POSTED = 46
-    PENDING_TRANSFER_ALREADY_VOIDED = 47
-    PENDING_TRANSFER_EXPIRED = 48
-    REVERSED_TRANSFER_NOT_FOUND = 49
-    EXCEEDS_REVERSIBLE_AMOUNT = 51
-    DEBIT_ACCOUNT_FROZEN = 56
-    CREDIT_ACCOUNT_FROZEN = 57
-    DEBIT_ACCOUNT_ALREADY_CLOSED = 58
-    CREDIT_ACCOUNT_ALREADY_CLOSED = 59
-    EXCEEDS_CREDITS = 67
-    EXCEEDS_DEBITS = 68
-    CONDITION_ACCOUNT_NOT_FOUND = 80
-    CONDITION_NOT_MET = 81
-
-
-cdef inline bint _names(int32_t named, int32_t account) noexcept:
-    return named == account or named == UNNAMED
-
-
-cdef inline void _prefetch_balances(Balances *of, int32_t dr, int32_t cr) noexcept:
-    prefetch(&of.guards[dr])
-    prefetch(&of.guards[cr])
-    prefetch(&of.debits_pending[dr])
-    prefetch(&of.debits_posted[dr])
-    prefetch(&of.credits_pending[cr])
-    prefetch(&of.credits_posted[cr])
-
-
-cdef inline int _check_open(Balances *of, Row *row) noexcept:
-    cdef uint8_t of_debit = of.guards[row.debit], of_credit = of.guards[row.credit]
-    if (of_debit | of_credit) & FROZEN:
-        return DEBIT_ACCOUNT_FROZEN if of_debit & FROZEN else CREDIT_ACCOUNT_FROZEN
-    if (of_debit | of_credit) & CLOSED:
-        return DEBIT_ACCOUNT_ALREADY_CLOSED if of_debit & CLOSED else CREDIT_ACCOUNT_ALREADY_CLOSED
-    return CREATED
-
-
-cdef inline int _check_room(Balances *of, Row *row) noexcept:
-    cdef int32_t dr = row.debit, cr = row.credit
-    cdef wide debits = <wide>of.debits_pending[dr] + of.debits_posted[dr] + row.amount
-    cdef wide credits = <wide>of.credits_pending[cr] + of.credits_posted[cr] + row.amount
-    if debits > AMOUNT_MAX or credits > AMOUNT_MAX or <wide>row.timeout_s * NANOSECONDS + row.timestamp > AMOUNT_MAX:
-        return ASK
-    if of.guards[dr] & LIMITS_DEBITS and debits > <wide>of.credits_posted[dr] + of.limits[dr]:
-        return EXCEEDS_CREDITS
-    return EXCEEDS_DEBITS if of.guards[cr] & LIMITS_CREDITS and credits > of.debits_posted[cr] else CREATED
-
-
-cdef inline void _balance(Balances *of, Row *row) noexcept:
-    cdef int32_t dr = row.debit, cr = row.credit
-    cdef wide room
-    if row.flags & BALANCING_DEBIT:
-        room = <wide>of.credits_posted[dr] + of.limits[dr] - of.debits_posted[dr] - of.debits_pending[dr]
-        if room < row.amount:
-            row.amount = <int64>room if room > 0 else 0
-    if row.flags & BALANCING_CREDIT:
-        room = <wide>of.debits_posted[cr] - of.credits_posted[cr] - of.credits_pending[cr]
-        if room < row.amount:
-            row.amount = <int64>room if room > 0 else 0
-
-
 @cython.final
 cdef class Engine(Tables):
     """Applies TransferCommands to one Books, and expires its pending transfers.
@@ -83,17 +11,19 @@ cdef class Engine(Tables):
         what to add to the place of an event for that of its result, and for its time.
     _name, _caller: who makes the current request; the same in UTF-8. _is_limited: to some accounts. Such a caller's
         refusals and targets are left to Python.
+    _offset_minutes, _closed: the Calendar, once an event of the command _uses_cards.
     """
 
     cdef object _ask, _ask_whole, _accounts
     cdef tuple _is_recorded
     cdef list _currencies, _names, _results, _receipts
     cdef bytearray _receipt
-    cdef dict _failed_ids, _recalled
+    cdef dict _failed_ids, _recalled, _recalled_newest
     cdef TransferCommand _command
     cdef int _version
     cdef Py_ssize_t _next_prefetch, _shift
-    cdef bint _has_one_currency, _is_limited
+    cdef bint _has_one_currency, _is_limited, _uses_cards
+    cdef int64 _offset_minutes, _closed
     cdef str _name
     cdef bytes _caller
     cdef readonly int64 answered
@@ -104,6 +34,7 @@ cdef class Engine(Tables):
         self._names, self._receipt = books.accounts.ids, bytearray(RECEIPT_BYTES_MAX)
         self._accounts, self._currencies = books.accounts, books.accounts.currencies
         self._failed_ids, self._recalled = books.failed_ids, books.transfers.recalled
+        self._recalled_newest = books.transfers.recalled_newest
 
     def ids_to_recall(self, TransferCommand command not None):
         """The ids of its transfers and transactions, and those of targets that are not in memory. None is empty."""
@@ -128,11 +59,16 @@ cdef class Engine(Tables):
             event = &command._events[place]
             if place + 3 * AHEAD < command._count:
                 prefetch(self._rows.slot((event + 3 * AHEAD).target_fingerprint))
+                prefetch(self._newest.slot((event + 3 * AHEAD).target_fingerprint))
                 for step in range(2):
                     ahead = event + (2 - step) * AHEAD
                     if ahead.target_id.size:
                         self._prefetch_row(ahead.target_fingerprint, step, ahead)
-            if event.target_id.size and not self._find(event.target_fingerprint, command.span(event.target_id), &row):
+            if event.target_id.size and (
+                not self._find_target(event.target_fingerprint, command.span(event.target_id), &row)
+                # An ended hold in the remains may have successors that have left memory.
+                or (row.row < self._first_row and self._deadlines.status(row.link)[0] != PENDING_OPEN)
+            ):
                 ids.add(command.span(event.target_id))
         self._end()
         return ids
@@ -150,6 +86,7 @@ cdef class Engine(Tables):
             row.id = row.reference = row.caller = row.metadata = row.transaction_id = Span(NULL, 0)
             row.debit, row.credit, row.amount = pending.debit, pending.credit, pending.amount
             row.timestamp, row.code, row.flags, row.timeout_s = time, 0, EXPIRY, 0
+            row.value_date = row.hold_total = row.expires_at = 0
             self._enter(&row, &pending, 0)
             count += 1
             due = self._deadlines.earliest()
@@ -168,8 +105,8 @@ cdef class Engine(Tables):
         self._find_accounts()
         self._begin()
         self._open.reserve(command)
-        self._rows.reserve(command._count + command._whole_count)
-        self._name = None
+        self._rows.reserve(command._count + command._whole_count + command._successors)
+        self._name, self._uses_cards = None, False
         for number in range(len(command.sizes)):
             size = command.sizes[number]
             self._serve(command._callers[number])
@@ -236,6 +173,7 @@ cdef class Engine(Tables):
                     prefetch(self._rows.slot(event.fingerprint))
                     prefetch(self._rows.slot(event.fingerprint + 2))
                     prefetch(self._rows.slot(event.target_fingerprint))
+                    prefetch(self._newest.slot(event.target_fingerprint))
                 elif step < 3:
                     if event.target_id.size:
                         self._prefetch_row(event.target_fingerprint, step - 1, event)
@@ -288,7 +226,7 @@ cdef class Engine(Tables):
         else:
             return True
         for place in range(failed - 1, first - 1, -1):
-            self._take_back(events[place].fingerprint)
+            self._take_back(&events[place])
         self._last_timestamp = last_timestamp
         if result == ASK or self._is_limited:
             return False
@@ -354,7 +292,7 @@ cdef class Engine(Tables):
             self._note_transaction(self._command, whole, self._caller_span(), first)
             return CREATED
         for place in range(done - 1, whole.first - 1, -1):
-            self._take_back(events[place].fingerprint)
+            self._take_back(&events[place])
         self._last_timestamp = last_timestamp
         if result == ASK or result == EXISTS or result == ID_ALREADY_FAILED or self._is_limited:
             return ASK
@@ -427,6 +365,8 @@ cdef class Engine(Tables):
 
     cdef inline bint _is_ours(self, Event *event) noexcept:
         """Version 1 has other rules for targets, and for overflows, which Python handles anyway."""
+        if self._version < 5 and (event.flags & CARD_FLAGS or event.value_date):
+            return False
         if event.target_id.size:
             return event.is_usual and self._version > 1 and not self._is_limited
         return event.is_usual and (self._version >= 4 or not event.flags & MAKER_ONLY)
@@ -445,6 +385,9 @@ cdef class Engine(Tables):
                 return ASK
             if id_ in self._failed_ids:
                 return ID_ALREADY_FAILED
+        if (event.flags & CARD_FLAGS or event.value_date) and not self._may_use_cards(event.value_date, time):
+            return ASK
+        row.value_date, row.hold_total, row.expires_at = event.value_date, 0, 0
         row.id, row.reference = self._command.span(event.id), self._command.span(event.reference)
         row.debit, row.credit, row.amount, row.timestamp = event.debit, event.credit, event.amount, time
         row.code, row.flags, row.timeout_s = event.code, event.flags, event.timeout_s
@@ -452,7 +395,9 @@ cdef class Engine(Tables):
         row.metadata = self._command.span(event.metadata)
         if not event.target_id.size:
             result = self._check_transfer(event, &row)
-        elif self._find(event.target_fingerprint, self._command.span(event.target_id), &target):
+        elif self._recalled_newest and self._command.text(event.target_id) in self._recalled_newest:
+            return ASK
+        elif self._find_target(event.target_fingerprint, self._command.span(event.target_id), &target):
             result = self._check_targeted(event, &row, &target)
         elif self._recalled and self._command.text(event.target_id) in self._recalled:
             return ASK
@@ -460,7 +405,17 @@ cdef class Engine(Tables):
             return REVERSED_TRANSFER_NOT_FOUND if event.flags & REVERSAL else PENDING_TRANSFER_NOT_FOUND
         if result == CREATED:
             self._enter(&row, &target if event.target_id.size else NULL, event.fingerprint)
+            if row.flags & ADJUST or (row.flags & KEEP_REST and row.amount < row.target_amount):
+                self._continue_hold(&row, event.target_fingerprint)
         return result
+
+    cdef bint _may_use_cards(self, int day, int64 time) except -1:
+        """Books.use_cards. Returns whether the value date, if any, is right."""
+        if not self._uses_cards:
+            self._books.use_cards()
+            self._offset_minutes, self._closed = self._books.calendar
+            self._uses_cards = True
+        return not day or self._closed < day <= (time // NANOSECONDS // 60 + self._offset_minutes) // (24 * 60)
 
     cdef inline bint _has_currency(self, Event *event, int32_t account) except -1:
         """Whether the event names the account's currency, or none."""
@@ -473,12 +428,17 @@ cdef class Engine(Tables):
         """Whether TransferCreator.find_existing is known to say EXISTS."""
         cdef Span reference = self._command.span(event.reference), target_id = self._command.span(event.target_id)
         cdef Row target
-        if event.flags != found.flags or event.timeout_s != found.timeout_s or not _is_same(target_id, found.target_id):
+        if event.flags | (VOID if event.flags & ADJUST else 0) != found.flags or event.timeout_s != found.timeout_s:
+            return False
+        if not _is_same(target_id, _hold_id(found.target_id)) or 0 != event.value_date != found.value_date:
             return False
         if found.transaction_id.size or not (_names(event.debit, found.debit) and _names(event.credit, found.credit)):
             return False
         if event.flags & BALANCING:
             if found.amount > event.amount:
+                return False
+        elif event.flags & ADJUST:
+            if NO_AMOUNT != event.amount != found.hold_total:
                 return False
         elif found.amount != (found.target_amount if event.amount == NO_AMOUNT else event.amount):
             return False
@@ -488,7 +448,7 @@ cdef class Engine(Tables):
             return False
         if _is_same(reference, found.reference) and event.code == found.code:
             return True
-        if not target_id.size or not self._find(event.target_fingerprint, target_id, &target):
+        if not target_id.size or not self._find_target(event.target_fingerprint, target_id, &target):
             return False
         return (
             _is_same(reference if reference.size else target.reference, found.reference)
@@ -505,10 +465,10 @@ cdef class Engine(Tables):
             return ASK
         if row.flags & BALANCING:
             _balance(&self._of, row)
-        return _check_open(&self._of, row) or _check_room(&self._of, row)
+        return _check_open(&self._of, row) or _check_room(&self._of, row, row.amount)
 
     cdef int _check_targeted(self, Event *event, Row *row, Row *target) except -1:
-        """A post, void or reversal. Fills in the row what the event leaves to its target."""
+        """A post, void, adjustment or reversal. Fills in the row what the event leaves to its target."""
         if target.flags == NOTE or not self._has_currency(event, target.debit):
             return ASK
         if target.flags & MAKER_ONLY and not _is_same(target.caller, row.caller):
@@ -527,7 +487,7 @@ cdef class Engine(Tables):
             return ASK
         if row.amount > target.amount - <int64>self._reversed.of(target.row):
             return EXCEEDS_REVERSIBLE_AMOUNT
-        return _check_open(&self._of, row) or _check_room(&self._of, row)
+        return _check_open(&self._of, row) or _check_room(&self._of, row, row.amount)
 
     cdef inline int _check_settlement(self, Event *event, Row *row, Row *target) except -1:
         row.debit, row.credit = target.debit, target.credit
@@ -535,15 +495,15 @@ cdef class Engine(Tables):
             return ASK
         if not (_names(event.debit, target.debit) and _names(event.credit, target.credit)):
             return ASK
-        if row.amount > target.amount:
-            return EXCEEDS_PENDING_TRANSFER_AMOUNT
+        if row.amount > target.amount and not row.flags & (FORCED | ADJUST):
+            return ASK if row.flags & KEEP_REST else EXCEEDS_PENDING_TRANSFER_AMOUNT
         if row.flags & VOID and row.amount < target.amount:
             return ASK
         cdef uint8_t status = self._deadlines.status(target.link)[0]
         if status == POSTED or status == VOIDED:
             return PENDING_TRANSFER_ALREADY_POSTED if status == POSTED else PENDING_TRANSFER_ALREADY_VOIDED
-        if status == EXPIRED or (
-            target.timeout_s and <wide>target.timeout_s * NANOSECONDS + target.timestamp <= row.timestamp
-        ):
+        if status == EXPIRED or 0 < _expiry_of(target) <= row.timestamp:
             return PENDING_TRANSFER_EXPIRED
-        return _check_open(&self._of, row) if row.flags & POST else CREATED
+        if row.flags & ADJUST:
+            return _check_adjustment(&self._of, row, target, event.amount)
+        return _check_post(&self._of, row, target) if row.flags & POST else CREATED

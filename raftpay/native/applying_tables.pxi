@@ -7,6 +7,12 @@ cdef struct Slot:
     int64 number  # the row + 1; 0 marks a free slot
 
 
+cdef inline Span _hold_id(Span row_id) noexcept:
+    """As successors.hold_id."""
+    cdef const char *space = <const char *>memchr(row_id.at, c' ', row_id.size) if row_id.size else NULL
+    return row_id if space == NULL else Span(row_id.at, space - row_id.at)
+
+
 cdef class RowTable:
     """fingerprint -> rows. Several texts may have the same fingerprint; each has its own slot.
 
@@ -63,6 +69,13 @@ cdef class RowTable:
                 return True
             place += 1
         return False
+
+    cdef inline int64 likely_row(self, uint64 fingerprint) noexcept:
+        """The first that has the fingerprint; -1 for none."""
+        cdef uint64 place = fingerprint
+        while self.slot(place).number and self.slot(place).fingerprint != fingerprint:
+            place += 1
+        return self.slot(place).number - 1
 
     cdef Slot *slot_of(self, uint64 fingerprint, int64 row) except NULL:
         cdef uint64 place = fingerprint
@@ -173,6 +186,21 @@ cdef class IdRows(RowTable):
             if place < count:
                 fingerprints[place % AHEAD] = hash_of(ids.at(place), ids.end(place) - ids.start(place))
                 prefetch(self.slot(fingerprints[place % AHEAD]))
+
+    def forget_successors(self, Texts ids not None, const int64[::1] rows not None):
+        """As id_rows.forget_successors."""
+        cdef Py_ssize_t place
+        cdef uint64 fingerprint, slot
+        cdef Span hold
+        assert len(ids) == len(rows)
+        for place in range(len(ids)):
+            hold = _hold_id(ids.span(place))
+            if hold.size < ids.span(place).size:
+                slot = fingerprint = hash_of(hold.at, hold.size)
+                while self.slot(slot).number and self.slot(slot).number != rows[place] + 1:
+                    slot += 1
+                if self.slot(slot).number:
+                    self.remove(fingerprint, rows[place])
 
 
 @cython.final

@@ -83,6 +83,12 @@ def _listed(entry: Access) -> Caller:
     return Caller(entry.name, operations, entry.accounts)
 
 
+def may_force(caller: Caller, access: Mapping[str, Access]) -> bool:
+    """A certificate of all roles may, because it can lift any limit and freeze anyway. Others only by a grant."""
+    entry = access.get(caller.name)
+    return caller.operations == LOCAL.operations if entry is None else "force" in entry.extra
+
+
 def bearer(token: str, access: Mapping[str, Access]) -> Caller | None:
     """Whose token it is; None if it is nobody's, or was taken back."""
     entry = access.get(token.partition(".")[0])

@@ -20,7 +20,7 @@ from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.operations import Role
 from raftpay.replica.replica import Replica
-from raftpay.service.callers import current
+from raftpay.service.callers import current, may_force
 from raftpay.service.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, UNSUPPORTED, Call, StandIn
 from raftpay.service.group_commit import TOO_EARLY, GroupCommit
 from raftpay.service.hold_owners import Claims, foreign_hold, with_marks
@@ -65,12 +65,23 @@ class LimitedWrites:
             self._group_commit.submit(call, request)
 
     def create_transactions(self, call: Call, request: CheckedRequest) -> None:
+        if request.is_forced and self._refuses_force(call):
+            return
         call = Receipting(call, request, self._ledger, self._reads)
         prefix = current(call.caller, self._ledger.access).accounts
         if not prefix:
             self._group_commit.submit(call, request)
         elif not self.refuses_early(call, request.feature):
             self._take_limited(call, request, prefix)
+
+    def _refuses_force(self, call: Call) -> bool:
+        if not may_force(call.caller, self._ledger.access):
+            call.refuse(
+                FORBIDDEN,
+                f"{call.caller.name} may not send FORCED transfers: that requires a token from "
+                "`raftpay access add NAME --role payer --with force`",
+            )
+        return not call.is_open
 
     def refuses_early(self, call: Call, feature: str) -> bool:
         """Refuses the call unless the ledger knows callers. That is not left to group commit: if the version rose while
@@ -84,6 +95,8 @@ class LimitedWrites:
         return not call.is_open
 
     def create_transfers(self, call: Call, request: CheckedRequest) -> None:
+        if request.is_forced and self._refuses_force(call):
+            return
         access = self._ledger.access
         if access and (prefix := current(call.caller, access).accounts):
             self._take_limited(call, request, prefix)

@@ -44,7 +44,7 @@ _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0
 # owner may also record the message in the register of `raftpay pay`, by transfers that move nothing.
 _OF_MESSAGE: Final = re.compile(r"iso:(.*):[0-9a-f]{16}(:[0-9]{1,8}|:done)?")
 _REGISTER: Final = (Account(FILES, NO_CURRENCY), Account(RUNS, NO_CURRENCY))
-_SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING)
+_SETTLING: Final = int(TransferFlag.POST_PENDING | TransferFlag.VOID_PENDING | TransferFlag.ADJUST)
 _TARGETED: Final = _SETTLING | int(TransferFlag.REVERSAL)
 _LINKED: Final = int(TransferFlag.LINKED)
 _USES_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT | TransferFlag.BALANCING_CREDIT | TransferFlag.IMPORTED)
@@ -186,7 +186,7 @@ class Sight:
         self._new = [event for event in events if event.id not in known]
 
     def targets(self) -> list[tuple[Transfer, TransferRecord]]:
-        """The events that would end an open hold or reverse a payment that the caller can see, each with that."""
+        """The events that would change an open hold or reverse a payment that the caller can see, each with that."""
         named = ((event, self._known[event.target_id]) for event in self._new if self._is_visible(event.target_id))
         return [
             (event, target)

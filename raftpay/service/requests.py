@@ -13,12 +13,13 @@ import msgspec
 
 from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger.ledger import version_of
-from raftpay.ledger.logged import HAS_METADATA, encode_events, scan_transactions, scan_transfers
+from raftpay.ledger.logged import HAS_METADATA, HAS_VALUE_DATE, encode_events, scan_transactions, scan_transfers
 from raftpay.ledger.metadata import is_metadata
-from raftpay.ledger.transfers import TARGETED
+from raftpay.ledger.transfers import CARD_FLAGS, FORCED, TARGETED
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,
     CALLERS_VERSION,
+    CARDS_VERSION,
     COMMAND_VERSION,
     COMMAND_VERSION_MIN,
     CURRENCY_LENGTH_MAX,
@@ -44,7 +45,14 @@ _TEXT_LENGTHS: Final = {
     "reference": REFERENCE_LENGTH_MAX,
 }
 
-_MAKER_ONLY: Final = int(TransferFlag.MAKER_ONLY)
+_LATER_FLAGS: Final = int(TransferFlag.MAKER_ONLY) | CARD_FLAGS
+# What needs a later version of commands, the latest first: its scanned flag, its name and that version.
+_FEATURES: Final = (
+    *((int(flag), f"the flag {flag.name}", CARDS_VERSION) for flag in TransferFlag(CARD_FLAGS)),
+    (HAS_VALUE_DATE, "a value date", CARDS_VERSION),
+    (HAS_METADATA, "metadata", CALLERS_VERSION),
+    (int(TransferFlag.MAKER_ONLY), "the flag MAKER_ONLY", CALLERS_VERSION),
+)
 
 # The first byte of a batch as it is checked: an array of its tag and its events. Acts have more fields.
 _BATCH_HEAD: Final = 0x92
@@ -101,6 +109,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     heavy_kib: about how much metadata its rows store, if that is unusually much for their number; otherwise 0.
     is_plain: its rows are known to store no metadata, not even that of their targets.
     is_urgent: it is taken also while disks are full, out of their reserves.
+    is_forced: one of its transfers is FORCED.
     """
 
     encoded: msgspec.Raw
@@ -114,6 +123,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     heavy_kib: int = 0
     is_plain: bool = False
     is_urgent: bool = False
+    is_forced: bool = False
 
     @property
     def weight(self) -> int:
@@ -133,7 +143,8 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
         accounts = _accounts_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Account)) from error
-    return _checked(b"\x92\x01" + _cut(events, accounts), len(accounts), _feature(_flags_of(accounts) & HAS_METADATA))
+    flags = HAS_METADATA * any(event.metadata for event in accounts)
+    return _checked(b"\x92\x01" + _cut(events, accounts), len(accounts), flags=flags)
 
 
 def check_create_transfers(events: Buffer) -> CheckedRequest:
@@ -141,38 +152,41 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
     count, flags, _ = scan_transfers(events)
     if count:
         encoded = b"\x92\x02" + events
-        if flags & (HAS_METADATA | _MAKER_ONLY):
-            return _checked(encoded, count, _feature(flags))
+        if flags & (HAS_METADATA | HAS_VALUE_DATE | _LATER_FLAGS):
+            return _checked(encoded, count, flags=flags)
         return CheckedRequest(msgspec.Raw(encoded), len(encoded), count, is_plain=not flags & TARGETED)
     try:
         check_pairs(events, Transfer)
         transfers = _transfers_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Transfer)) from error
-    return _checked(b"\x92\x02" + _cut(events, transfers), len(transfers), _feature(_flags_of(transfers)))
+    return _checked(b"\x92\x02" + _cut(events, transfers), len(transfers), flags=_flags_of(transfers))
 
 
 def check_create_transactions(events: Buffer) -> CheckedRequest:
     """Check a batch of transactions, a msgpack array. Raises ProtocolError naming the event and the field."""
     try:
-        if not (weight := scan_transactions(events)):
+        weight, flags = scan_transactions(events)
+        if not weight:
             check_legs(events)
-            weight = sum(event.weight for event in _transactions_decoder.decode(events))
+            decoded = _transactions_decoder.decode(events)
+            weight = sum(event.weight for event in decoded)
+            flags = _flags_of([leg for event in decoded for leg in event.legs])
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Transaction)) from error
     if weight > BATCH_EVENTS_MAX:
         raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
-    return _checked(b"\x92\x06" + events, weight, "transactions", copied_bytes(events))
+    return _checked(b"\x92\x06" + events, weight, "transactions", copied_bytes(events), flags=flags)
 
 
-def _flags_of(events: Sequence[Account | Transfer]) -> int:
-    """Those that need version 4."""
-    has_metadata = any(event.metadata for event in events)
-    return HAS_METADATA * has_metadata | _MAKER_ONLY * any(event.flags & _MAKER_ONLY for event in events)
-
-
-def _feature(flags: int) -> str:
-    return "metadata" if flags & HAS_METADATA else "the flag MAKER_ONLY" if flags & _MAKER_ONLY else ""
+def _flags_of(events: Sequence[Transfer]) -> int:
+    """Those of _FEATURES."""
+    flags = 0
+    for event in events:
+        flags |= (
+            event.flags & _LATER_FLAGS | HAS_METADATA * bool(event.metadata) | HAS_VALUE_DATE * bool(event.value_date)
+        )
+    return flags
 
 
 def check_act(act: Request, feature: str = "") -> CheckedRequest:
@@ -234,12 +248,23 @@ def word_complaint(error: Exception) -> tuple[str, str]:
     return complaint["path"] or "", what[:1].lower() + what[1:]
 
 
-def _checked(encoded: bytes, event_count: int, feature: str = "", copied: int = 0) -> CheckedRequest:
+def _checked(encoded: bytes, event_count: int, feature: str = "", copied: int = 0, *, flags: int = 0) -> CheckedRequest:
     if event_count == 0:
         raise ProtocolError("events: found none, expected at least one")
     version = CALLERS_VERSION if feature else COMMAND_VERSION_MIN
+    for flag, name, since in _FEATURES if flags else ():
+        if flags & flag and since > version:
+            feature, version = name, since
     heavy = heavy_kib(len(encoded) + copied, event_count) if feature else 0
-    return CheckedRequest(msgspec.Raw(encoded), len(encoded), event_count, None, None, version, feature, b"", heavy)
+    return CheckedRequest(
+        msgspec.Raw(encoded),
+        len(encoded),
+        event_count,
+        version=version,
+        feature=feature,
+        heavy_kib=heavy,
+        is_forced=bool(flags & FORCED),
+    )
 
 
 def _explain(error: Exception, events: Buffer, kind: type[msgspec.Struct]) -> str:

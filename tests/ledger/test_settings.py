@@ -4,7 +4,7 @@ from raftpay.ledger import Act, Ledger, SetSetting, SettingResult
 from raftpay.ledger.types import SETTING_BYTES_MAX, SETTINGS_OF_KIND_MAX
 from tests.ledger.test_acts import applied, new_ledger, recorded
 
-DONE, CONFLICT, NO_ROOM = SettingResult
+DONE, CONFLICT, NO_ROOM, *_ = SettingResult
 
 
 def test_a_setting_changes_only_from_the_expected_value():

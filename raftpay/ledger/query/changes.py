@@ -26,6 +26,7 @@ from raftpay.ledger.records import AccountRecord, BalanceRecord, Change, ChangeP
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import BalancedColumns, BalancedRow
 from raftpay.ledger.slices import Slices
+from raftpay.ledger.successors import has_successor
 from raftpay.ledger.tables.books import Books
 from raftpay.ledger.transfers import EXPIRY, KINDS, NOTE, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import ACTS, LOCAL_CALLER, TIME_MAX, AccountFlag, TransferFlag
@@ -37,9 +38,9 @@ ITEMS_PER_PAGE_MAX: Final = 2048
 _HEAVY_ROWS: Final = 64
 _PACKED_ROWS_MIN: Final = 4
 
-_AS_STORED: Final = [
-    name for name in TransferColumns.__struct_fields__ if name in Movement.__struct_fields__
-]  # In characters. Posts and reversals inherit metadata, so a chain may have eight times as much as a request.
+_AS_STORED: Final = [name for name in TransferColumns.__struct_fields__ if name in Movement.__struct_fields__]
+_OPTIONAL: Final = ("value_date", "hold_total")
+# In characters. Posts and reversals inherit metadata, so a chain may have eight times as much as a request.
 _LONG_CHAIN_METADATA: Final = 4 << 20
 
 _LINKED: Final = int(TransferFlag.LINKED)
@@ -261,7 +262,11 @@ def _links(rows: BalancedColumns) -> list[bool]:
     flags, transactions = rows["flags"], rows["transaction_id"]
     if not any(flags) and not any(transactions):
         return [False] * len(rows)
-    return [bool(bits & _LINKED or (id_ and bits != NOTE)) for bits, id_ in zip(flags, transactions, strict=True)]
+    cells = zip(flags, transactions, rows["amount"], rows["target_amount"], strict=True)
+    return [
+        bool(bits & _LINKED or (id_ and bits != NOTE) or (bits and has_successor(bits, amount, reserved)))
+        for bits, id_, amount, reserved in cells
+    ]
 
 
 class _Page:
@@ -420,7 +425,7 @@ class _Page:
             currency=[currencies[one] for one in rows["debit"]],
             by=rows["caller"],
             balances=rows.all[-8:],
-            **{name: rows[name] for name in _AS_STORED},
+            **{name: rows[name] for name in _AS_STORED if name not in _OPTIONAL or any(rows[name])},
         )
 
     def _transaction(

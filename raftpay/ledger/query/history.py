@@ -4,7 +4,7 @@ A query that spans both asks one part first, then the other for what is still mi
 depends on where the base is. queries.py calls this; ledger.py calls `recall` before it applies a command.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from operator import attrgetter
@@ -29,9 +29,10 @@ from raftpay.ledger.sealed import (
     Targeting,
 )
 from raftpay.ledger.slices import Slices
+from raftpay.ledger.successors import is_successor, successor_id
 from raftpay.ledger.tables.books import Books
 from raftpay.ledger.tables.pendings import status_after
-from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, VOID
+from raftpay.ledger.transfers import NOTE, PENDING, VOID
 from raftpay.ledger.types import Act, Command, CreateTransactions, CreateTransfers, Replay, SpendId
 
 # How many rows a query has in hand at once. Each may have 8 KiB of metadata.
@@ -95,7 +96,7 @@ class History:
         reversed_ids: those among them of transactions whose legs are needed too.
         """
         books, transfers = self._books, self._books.transfers
-        if self._recalled:
+        if self._recalled or transfers.recalled_newest:
             self._forget_recalled()
         suspects = yield from self._sealed.may_contain(ids, segments=transfers.base_segment)
         if not suspects:
@@ -111,8 +112,11 @@ class History:
                 legs = yield from self.rows(RowQuery(note.link, note.row, note.row - note.link))
                 transfers.recalled_legs[note.id] = legs
                 transfers.recalled.update((leg.id, leg) for leg in legs if leg.id not in transfers.rows)
-        if books.forgets and transfers.recalled:
-            yield from self._recall_outcomes([*transfers.recalled.values()])
+        if books.uses_cards:
+            named = chain(filter(None, map(transfers.find, suspects)), *transfers.recalled_legs.values())
+            transfers.recalled_newest.update((yield from self.last_successors(named)))
+        if books.forgets and (rows := [*transfers.recalled.values(), *transfers.recalled_newest.values()]):
+            yield from self._recall_outcomes(rows)
 
     def _forget_recalled(self) -> None:
         books, transfers = self._books, self._books.transfers
@@ -120,6 +124,7 @@ class History:
             books.failed_ids.pop(id_, None)
         transfers.recalled.clear()
         transfers.recalled_legs.clear()
+        transfers.recalled_newest.clear()
         transfers.reversed_amounts.recalled.clear()
         books.pendings.recalled.clear()
         self._recalled = {}
@@ -136,22 +141,53 @@ class History:
 
     def statuses(self, holds: Sequence[Movement]) -> Slices[list[int]]:
         """Of these pending transfers, as of the first slice."""
-        blocks, known = self._books.transfers.blocks[:], [self._books.pendings.try_status(hold.link) for hold in holds]
-        wanted = {hold.row for hold, status in zip(holds, known, strict=True) if status is None}
-        sealed = (yield from self.targeting(sorted(wanted))) if wanted else {}
-        flags = {row: ending.flags for row, ending in sealed.items()}
+        known = [(hold.row, self._books.pendings.try_status(hold.link)) for hold in holds]
+        endings = yield from self.endings({row for row, status in known if status is None})
+        return [status_after(endings[row].flags) if status is None else status for row, status in known]
+
+    def endings(self, rows: set[int]) -> Slices[dict[int, Targeting]]:
+        """The post, void or expiry of each of these rows of holds, which have all ended."""
+        blocks = self._books.transfers.blocks[:]
+        old = sorted(row for row in rows if row < blocks[0].first)
+        found = dict((yield from self.targeting(old))) if old else {}
         # A hold can leave memory before the row that ended it.
-        wanted -= flags.keys()
+        wanted, first = rows - found.keys(), min(rows, default=0)
         for block in blocks:
-            if wanted and not block.is_plain and not wanted.isdisjoint(block.links):
-                ended = {
-                    block.links[offset]: block.flags[offset] for offset in block.offsets_with(POST | VOID | EXPIRY)
-                }
-                flags.update((row, ended[row]) for row in wanted & ended.keys())
-                wanted -= ended.keys()
-            if wanted:
+            if not wanted:
+                break
+            if block.end > first:
+                if len(wanted) + len(block.ids) - block.endings_known > 4 * ROWS_PER_SLICE:
+                    yield
+                offsets = block.endings()
+                for row in offsets.keys() & wanted:
+                    found[row] = Targeting(block.flags[offsets[row]], block.amounts[offsets[row]])
+                    wanted.remove(row)
+        return found
+
+    def last_successors(self, rows: Iterable[Movement]) -> Slices[dict[str, Movement]]:
+        """By the id of each hold among the rows: its newest successor, without metadata, if that had left memory at
+        the first slice. Such a hold has ended. The numbers of successors have no gaps, so a binary search finds it.
+        """
+        books, transfers, found = self._books, self._books.transfers, dict[str, Movement]()
+        old = (row for row in rows if row.flags & PENDING and row.row < transfers.firsts[0])
+        ended = (row.id for row in old if not is_successor(row.flags) and not books.pendings.is_open(row.link))
+        # The highest number known to exist, and the lowest known not to, or 0.
+        bounds = {id_: (0, 0) for id_ in ended if id_ not in transfers.newest} if books.uses_cards else {}
+        while bounds:
+            some = islice(bounds.items(), ROWS_PER_SLICE)
+            tried = {id_: (low + high) // 2 if high else 2 * low or 1 for id_, (low, high) in some}
+            answers = yield from self.lookup([successor_id(*one) for one in tried.items()])
+            for (id_, number), row in zip(tried.items(), answers, strict=True):
+                low, high = bounds.pop(id_)
+                if row is None:
+                    high = number
+                else:
+                    low, found[id_] = number, structs.replace(row, metadata="")
+                if high != low + 1:
+                    bounds[id_] = low, high
+            if bounds:
                 yield
-        return [status_after(flags[hold.row]) if one is None else one for hold, one in zip(holds, known, strict=True)]
+        return found
 
     def lookup(self, ids: Sequence[str]) -> Slices[list[Movement | None]]:
         """The transfer of each id, or None. All answers are as of the last slice."""
@@ -213,9 +249,12 @@ class History:
 
     # By row.
 
-    def targeting(self, rows: Sequence[int]) -> Slices[Mapping[int, Targeting]]:
-        """For each of the rows, those that post, void, expire or reverse it, in the blocks that are dropped by now."""
-        return self._sealed.targeting(rows, end=self._books.transfers.blocks[0].first)
+    def targeting(self, rows: Sequence[int], *, end: int = 0) -> Slices[Mapping[int, Targeting]]:
+        """For each of the rows, those that post, void, expire or reverse it, in the blocks that are dropped by now.
+
+        end: only in those before this row.
+        """
+        return self._sealed.targeting(rows, end=end or self._books.transfers.blocks[0].first)
 
     def rows_between(self, time_from: int, time_to: int) -> Slices[tuple[int, int]]:
         """The rows [first, end) that may lie within these times."""

@@ -12,11 +12,13 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
+from raftpay.ledger.days import date_of
 from raftpay.ledger.internal import OWN
 from raftpay.ledger.metadata import pairs_of
 from raftpay.ledger.notes import details
 from raftpay.ledger.query.account_index import AccountIndex
 from raftpay.ledger.query.history import ROWS_PER_SLICE, History
+from raftpay.ledger.query.progress import HoldState, Progress
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
@@ -27,8 +29,10 @@ from raftpay.ledger.records import (
     BalanceRecord,
     CurrencyTotals,
     Direction,
+    HoldsQuery,
     Page,
     PendingStatus,
+    SentRecord,
     TransactionRecord,
     TransferQuery,
     TransferRecord,
@@ -37,6 +41,7 @@ from raftpay.ledger.row import Movement
 from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, RowQuery
 from raftpay.ledger.slices import Answer, Slices
+from raftpay.ledger.successors import hold_id, is_successor
 from raftpay.ledger.tables.books import Books
 from raftpay.ledger.tables.pendings import STATUS_NAMES
 from raftpay.ledger.tables.totals import trial_balance
@@ -55,8 +60,8 @@ SPAN_PER_PAGE_MAX: Final = 64 * 131_072
 # A page ends once it has so many characters of metadata.
 METADATA_PER_PAGE_MAX: Final = 512 * 1024
 
-_CURSOR: Final = re.compile(r"([ath])([on])([0-9]{1,19})")
-_ACCOUNTS, _TRANSFERS, _HISTORY = "a", "t", "h"
+_CURSOR: Final = re.compile(r"([athp])([on])([0-9]{1,19})")
+_ACCOUNTS, _TRANSFERS, _HISTORY, _HOLDS = "a", "t", "h", "p"
 
 
 def check_limit(limit: int) -> None:
@@ -147,6 +152,7 @@ class Queries:
         self._books = books
         self._all = history
         self._index = AccountIndex(books.accounts)
+        self._progress = Progress(books, history)
 
     def lookup_accounts(self, ids: Sequence[str]) -> list[AccountRecord | None]:
         accounts = self._books.accounts
@@ -157,19 +163,37 @@ class Queries:
         self, ids: Sequence[str], keep: Callable[[TransferRecord], TransferRecord | None] = lambda record: record
     ) -> Slices[list[TransferRecord | None]]:
         """keep: what to return of a transfer, which has no status yet. Called as each is found, and may raise."""
-        found, holds = dict[str, TransferRecord](), list[Movement]()
+        found, rows = dict[str, TransferRecord](), list[Movement]()
 
         def take(row: Movement) -> None:
             # A transaction's id finds its note.
             if row.flags != NOTE and (record := keep(self.record_of(row, ""))):
                 found[row.id] = record
-                if row.flags & PENDING:
-                    holds.append(replace(row, metadata=""))
+                rows.append(replace(row, metadata="") if row.metadata else row)
 
         yield from self._all.visit(ids, take)
-        for hold, status in zip(holds, (yield from self._all.statuses(holds)), strict=True):
-            found[hold.id] = replace(found[hold.id], pending_status=STATUS_NAMES[status])
+        yield from self._progress.complete(rows, found)
         return list(map(found.get, ids))
+
+    def open_holds(self, query: HoldsQuery, prefix: str = "") -> Slices[Page[TransferRecord]]:
+        """prefix: of the accounts that the caller may see. A hold that changes meanwhile may be on a later page too."""
+        check_limit(query.limit)
+        first, accounts = read_cursor(query.cursor, _HOLDS, newest_first=False) or 0, self._books.accounts
+        account, states, size = accounts.rows.get(query.account_id), dict[str, HoldState](), 0
+        if query.account_id and account is None:
+            return Page([])
+
+        def take(row: Movement) -> bool:
+            nonlocal size
+            if len(states) == min(query.limit, ROWS_PER_SLICE) or size > METADATA_PER_PAGE_MAX:
+                return False
+            states[hold_id(row.id)], size = HoldState.of(row), size + len(row.metadata)
+            return True
+
+        rest = yield from self._progress.open_holds(first, account, lambda at: is_shown(accounts.ids[at], prefix), take)
+        holds = filter(None, (yield from self._all.lookup(list(states))))
+        records = [states[hold.id].told_in(self.record_of(hold, "")) for hold in holds]
+        return Page(records, write_cursor(_HOLDS, rest, newest_first=False))
 
     def lookup_transactions(self, ids: Sequence[str], prefix: str = "") -> Slices[list[TransactionRecord | None]]:
         """prefix: of the accounts that the caller may see."""
@@ -184,9 +208,11 @@ class Queries:
         for first, last in spans:
             yield
             *legs, note = yield from self._all.balanced_rows(first, last + 1)
-            records = yield from self._records([leg.movement for leg in legs])
-            if record := transaction_of(note.movement, legs, records, prefix):
-                found[record.id] = keep(record)
+            records = {leg.movement.id: self.record_of(leg.movement, "") for leg in legs}
+            sent = [leg.movement for leg in legs if not is_successor(leg.movement.flags)]
+            yield from self._progress.complete(sent, records)
+            if record := transaction_of(note.movement, legs, [*records.values()], prefix):
+                found[record.id] = keep(replace(record, legs=[leg for leg in record.legs if not leg.is_successor]))
         return list(map(found.get, ids))
 
     def lookup_refusals(self, ids: Sequence[str], caller: str | None = None) -> Slices[list[int]]:
@@ -373,7 +399,7 @@ class Queries:
 
     def record_of(self, movement: Movement, status: PendingStatus) -> TransferRecord:
         accounts = self._books.accounts
-        return TransferRecord(
+        return SentRecord(
             id=movement.id,
             debit_account=accounts.ids[movement.debit],
             credit_account=accounts.ids[movement.credit],
@@ -389,6 +415,8 @@ class Queries:
             metadata=pairs_of(movement.metadata),
             by=movement.caller,
             transaction_id=movement.transaction_id,
+            value_date=date_of(movement.value_date) if movement.value_date else None,
+            hold_total=movement.hold_total,
         )
 
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftpay.ledger.days import PERIOD_SETTINGS
 from raftpay.ledger.internal import NO_CURRENCY
 from raftpay.ledger.results import AccessResult, OperatorResult, Result, SettingResult
 from raftpay.ledger.rules.operate import operate
@@ -33,6 +34,8 @@ def carry_out(books: Books, act: Act, time: int) -> Result:
     elif isinstance(act.change, SetSetting):
         if books.settings.values.get(act.change.key, b"") == act.change.value:
             return SettingResult.DONE  # sent again
+        if act.change.key.startswith(PERIOD_SETTINGS) and (refusal := books.calendar.judge(act.change, time)):
+            return refusal
         if refusal := books.settings.change(act.change):
             return refusal
     elif isinstance(act.change, Operate) and (result := operate(books, act.change, time)):
@@ -50,6 +53,8 @@ def withhold_later_rights(books: Books) -> None:
 
 def _set_access(books: Books, entry: Access) -> None:
     books.access[entry.name] = entry
+    if entry.extra:
+        books.use_cards()
     if entry.withheld:
         # With a setting there is no way back to a version whose nodes would not withhold it.
         books.settings.put("access/withholds", b"yes")

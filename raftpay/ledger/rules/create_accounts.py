@@ -85,7 +85,10 @@ class AccountOpener:
             return CreateAccountResult.OVERDRAFT_LIMIT_INVALID
         if not is_metadata(event.metadata):
             return CreateAccountResult.METADATA_INVALID
-        created_at = self._books.accounts.created_at
-        if flags & self.imported_flag and created_at and event.timestamp <= created_at[-1]:
+        if flags & self.imported_flag and self._regresses(event):
             return CreateAccountResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS
         return None
+
+    def _regresses(self, event: Account) -> bool:
+        last = max(self._books.accounts.created_at[-1:], default=0)
+        return event.timestamp <= last or self._books.calendar.is_closed_at(event.timestamp)

@@ -6,6 +6,7 @@ transaction follows them (notes.py). The compiled path (native/applying_rules.px
 1. Every refusal spends the id, unless the id is invalid or taken. The ids of the legs are not spent.
 2. A leg is always new: one whose id exists refuses the transaction, however alike the two are.
 3. A retry is compared with the rows. Its receipt is made from them too, later and in slices (service/receipts.py).
+4. The successors of its holds (successors.py) lie among its rows, but are not legs of its request or its receipt.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -23,6 +24,7 @@ from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.rules.create_transfers import CREATED, TransferCreator
 from raftpay.ledger.rules.forms import is_id
 from raftpay.ledger.rules.permissions import is_visible
+from raftpay.ledger.successors import captured_before, has_successor, hold_id, is_successor
 from raftpay.ledger.tables.books import IMPORTED, Books
 from raftpay.ledger.tables.pendings import EXPIRED, VOIDED
 from raftpay.ledger.transfers import NOTE, PENDING, REVERSAL, VOID
@@ -81,7 +83,7 @@ class TransactionCreator:
         if target is not None and not metadata and self._legs.version >= SETTINGS_VERSION:
             metadata = target.metadata  # as each leg has got its target's
         books.note(NoteKind.TRANSACTION, legs[0].debit, found_details, metadata, (event.id, first))
-        return int(CREATED), _encode(self._receipt(legs))
+        return int(CREATED), _encode(self._receipt([leg for leg in legs if not is_successor(leg.flags)]))
 
     def _try(self, event: Transaction, time: int) -> _Verdict:
         """Enters the legs and checks the conditions. After a refusal the caller takes the legs back."""
@@ -90,6 +92,8 @@ class TransactionCreator:
         legs = event.legs
         if event.reverses:
             undone = self._legs_of(event.reverses)
+            if self._is_partly_captured(undone):
+                return _R.PENDING_TRANSFER_ALREADY_POSTED, 0
             if not (legs := self._undoing(undone)):
                 return _R.REVERSED_TRANSFER_NOT_POSTED if undone else _R.REVERSED_TRANSACTION_NOT_FOUND, 0
         for place, leg in enumerate(completed(event.id, legs, event.metadata), start=1):
@@ -103,12 +107,29 @@ class TransactionCreator:
     def _undoing(self, legs: Sequence[Movement]) -> list[Transfer]:
         """The legs that undo these. A void leaves nothing to undo, nor does a hold that is released or posted here."""
         status, targets = self._books.pendings.status, {leg.target_id for leg in legs}
+        ended = {
+            id_
+            for id_, newest in self._holds_of(legs)
+            if newest.id in targets or status(newest.link) in (VOIDED, EXPIRED)
+        }
         return [
             Transfer("", "", "", None, flags=VOID if leg.flags & PENDING else REVERSAL, target_id=leg.id)
             for leg in reversed(legs)
-            if not leg.flags & VOID
-            and not (leg.flags & PENDING and (leg.id in targets or status(leg.link) in (VOIDED, EXPIRED)))
+            if not (leg.flags & VOID or is_successor(leg.flags) or leg.id in ended)
         ]
+
+    def _is_partly_captured(self, legs: Sequence[Movement]) -> bool:
+        """Whether a later request has posted a part of one of their holds. Voiding the rest would not undo that."""
+        then = {hold_id(leg.id): captured_before(leg) for leg in legs if leg.flags & PENDING}
+        return any(
+            captured_before(newest) > then[id_] and is_visible(self._books, newest)
+            for id_, newest in self._holds_of(legs)
+        )
+
+    def _holds_of(self, legs: Sequence[Movement]) -> list[tuple[str, Movement]]:
+        """The id of each hold that they placed, and its newest row."""
+        holds = (leg for leg in legs if leg.flags & PENDING and not is_successor(leg.flags))
+        return [(hold.id, self._transfers.target(hold.id) or hold) for hold in holds]
 
     def _legs_of(self, transaction_id: str) -> list[Movement]:
         """Those of a transaction that the command reverses; none if the caller may see none of them."""
@@ -138,14 +159,18 @@ class TransactionCreator:
         if note.flags != NOTE:
             return _R.ID_BELONGS_TO_A_TRANSFER
         known = details(note)
-        if event.reverses != known.reverses or len(event.legs) != (0 if known.reverses else note.row - note.link):
+        if (
+            event.reverses != known.reverses
+            or bool(event.legs) == bool(known.reverses)
+            or len(event.legs) > note.row - note.link
+        ):
             return _R.EXISTS_WITH_DIFFERENT_LEGS
         if known.reverses and not self._legs_of(known.reverses):
             return _R.EXISTS_WITH_DIFFERENT_LEGS  # The caller may not know of it.
         shared = pairs_of(note.metadata)
         has_other_metadata = bool(event.metadata) and event.metadata != shared
-        legs = zip(event.legs, completed(event.id, event.legs, shared), strict=True)
-        for row, (sent, leg) in enumerate(legs, start=note.link):
+        row = note.link
+        for sent, leg in zip(event.legs, completed(event.id, event.legs, shared), strict=True):
             found = self._transfers.find(leg.id)
             if found is None or found.row != row or _is_misplaced(sent) or sent.timestamp:
                 return _R.EXISTS_WITH_DIFFERENT_LEGS
@@ -153,6 +178,9 @@ class TransactionCreator:
             has_other_metadata |= result is _R.EXISTS_WITH_DIFFERENT_METADATA
             if result not in (_R.EXISTS, _R.EXISTS_WITH_DIFFERENT_METADATA):
                 return _R.EXISTS_WITH_DIFFERENT_LEGS
+            row += 1 + has_successor(found.flags, found.amount, found.target_amount)
+        if event.legs and row != note.row:
+            return _R.EXISTS_WITH_DIFFERENT_LEGS
         if tuple(event.conditions) != known.conditions:
             return _R.EXISTS_WITH_DIFFERENT_CONDITIONS
         return _R.EXISTS_WITH_DIFFERENT_METADATA if has_other_metadata else _R.EXISTS
@@ -185,6 +213,8 @@ def _check_form(event: Transaction) -> _Verdict:
     for place, leg in enumerate(event.legs, start=1):
         if _is_misplaced(leg) or leg.timestamp:
             return _R.LEGS_INVALID if _is_misplaced(leg) else _R.TIMESTAMP_MUST_BE_ZERO, place
+        if leg.value_date != event.legs[0].value_date:
+            return _R.LEGS_INVALID, place
     for place, condition in enumerate(event.conditions, start=1):
         bounds = [bound for bound in (condition.balance_min, condition.balance_max) if bound is not None]
         if place > CONDITIONS_MAX or not is_id(condition.account_id) or not bounds or bounds[0] > bounds[-1]:

@@ -1,42 +1,57 @@
 """Moving money: the checks of one transfer in the order of CreateTransferResult, then the entry in the books.
 
-There are three kinds of transfer, each with its own sequence of checks: a movement between two named accounts
-(ordinary, pending, balancing), the settlement of a pending transfer (post, void), and a reversal. batches.py calls
-`create` for each event after its own checks of chains and imports. These are the rules: the compiled path
-(native/applying_rules.pxi) repeats the common ones, and asks here about all others.
+There are four kinds of transfer, each with its own sequence of checks: a movement between two named accounts
+(ordinary, pending, balancing), the settlement of a pending transfer (post, void), its adjustment, and a reversal.
+batches.py calls `create` for each event after its own checks of chains and imports. These are the rules: the compiled
+path (native/applying_rules.pxi) repeats the common ones, and asks here about all others.
 
 A logged command keeps its meaning for ever, so version 1 commands follow the version 1 rules:
 1. a post, void or reversal does not inherit its target's reference, and a reversal does not inherit its code;
 2. an imported transfer may be dated before an expiry that is already in the books;
 3. an overflow does not spend the transfer's id, although the same transfer could succeed once pending sums fall.
 
-Version 4 adds metadata, MAKER_ONLY and the rules of permissions.py.
+Version 4 adds metadata, MAKER_ONLY and the rules of permissions.py. Version 5 adds value dates and the CARD_FLAGS.
 """
 
-from collections.abc import Container
 from typing import Final
 
 from msgspec import structs
 
-from raftpay.ledger.metadata import is_metadata, text_of
+from raftpay.ledger.days import DAY_MAX, day_number
+from raftpay.ledger.metadata import text_of
 from raftpay.ledger.results import CreateTransferResult, Result, ResultClass
 from raftpay.ledger.row import Movement
-from raftpay.ledger.rules.forms import is_amount, is_code, is_id, is_reference
+from raftpay.ledger.rules.forms import is_id
 from raftpay.ledger.rules.permissions import MAKER_ONLY, OF_FOREIGN_CREDIT, Target, is_theirs, is_visible, may_target
+from raftpay.ledger.rules.transfer_form import BALANCING, BALANCING_CREDIT, BALANCING_DEBIT, HAS_TARGET, check_form
+from raftpay.ledger.successors import captured_before, has_successor, hold_id
 from raftpay.ledger.tables.accounts import CLOSED, FROZEN, LIMITS_CREDITS, LIMITS_DEBITS
-from raftpay.ledger.tables.books import CLOSING, IMPORTED, Books
-from raftpay.ledger.tables.pendings import EXPIRED, NANOSECONDS, POSTED, VOIDED, expiry_of
-from raftpay.ledger.transfers import NOTE, PENDING, POST, REVERSAL, VOID
-from raftpay.ledger.types import AMOUNT_MAX, CALLERS_VERSION, COMMAND_VERSION, TIME_MAX, Transfer, TransferFlag
+from raftpay.ledger.tables.books import CLOSING, CLOSING_CREDIT, CLOSING_DEBIT, IMPORTED, Books
+from raftpay.ledger.tables.pendings import EXPIRED, NANOSECONDS, POSTED, VOIDED, deadline, expiry_of
+from raftpay.ledger.transfers import (
+    ADJUST,
+    CARD_FLAGS,
+    FORCED,
+    KEEP_REST,
+    NOTE,
+    PENDING,
+    POST,
+    REVERSAL,
+    TAKE_REST,
+    VOID,
+)
+from raftpay.ledger.types import (
+    AMOUNT_MAX,
+    CALLERS_VERSION,
+    CARDS_VERSION,
+    COMMAND_VERSION,
+    TIME_MAX,
+    Transfer,
+    TransferFlag,
+)
 
 CREATED: Final = CreateTransferResult.CREATED
 _KNOWN_FLAGS: Final = sum(TransferFlag)
-_BALANCING_DEBIT: Final = int(TransferFlag.BALANCING_DEBIT)
-_BALANCING_CREDIT: Final = int(TransferFlag.BALANCING_CREDIT)
-_BALANCING: Final = _BALANCING_DEBIT | _BALANCING_CREDIT
-_SETTLING: Final = POST | VOID
-_TARGETED: Final = POST | VOID | REVERSAL
-_KINDS: Final = PENDING | _TARGETED
 
 # ID_ALREADY_FAILED needs no recording: the id is in failed_ids already.
 RECORDED: Final = tuple(
@@ -47,63 +62,6 @@ _RECORDED_1: Final = tuple(
     is_recorded and not CreateTransferResult(number).name.startswith("OVERFLOWS_")
     for number, is_recorded in enumerate(RECORDED)
 )
-
-
-def check_form(event: Transfer, known: Container[str]) -> CreateTransferResult:
-    """The checks that need only the event itself. Returns CREATED if its form is valid.
-
-    known: ids of existing accounts. Looking one up costs a third of validating it again.
-    """
-    flags = event.flags
-    kind = flags & _KINDS
-    if kind & (kind - 1) or (kind & _TARGETED and flags & (_BALANCING | CLOSING)):
-        return CreateTransferResult.FLAGS_ARE_MUTUALLY_EXCLUSIVE
-    debit_account, credit_account = event.debit_account, event.credit_account
-    # Every kind but a reversal may name a known account, so most events skip both calls.
-    is_known = not kind & REVERSAL and debit_account in known and credit_account in known
-    if not is_known and not _may_name_account(debit_account, kind, known):
-        return CreateTransferResult.DEBIT_ACCOUNT_ID_INVALID
-    if not is_known and not _may_name_account(credit_account, kind, known):
-        return CreateTransferResult.CREDIT_ACCOUNT_ID_INVALID
-    if debit_account == credit_account and debit_account:
-        return CreateTransferResult.ACCOUNTS_MUST_BE_DIFFERENT
-    if kind & _TARGETED:
-        result = _check_target_form(event)
-        if result:
-            return result
-    elif event.target_id:
-        return CreateTransferResult.TARGET_ID_MUST_BE_EMPTY
-    if not kind & PENDING:
-        if event.timeout_s:
-            return CreateTransferResult.TIMEOUT_RESERVED_FOR_PENDING_TRANSFER
-        if flags & CLOSING:
-            return CreateTransferResult.CLOSING_TRANSFER_MUST_BE_PENDING
-    amount, reference = event.amount, event.reference
-    if not is_amount(amount) if amount is not None else not kind & _TARGETED:
-        return CreateTransferResult.AMOUNT_INVALID
-    if reference and not is_reference(reference):
-        return CreateTransferResult.REFERENCE_INVALID
-    if not is_code(event.code):
-        return CreateTransferResult.CODE_INVALID
-    if event.metadata and not is_metadata(event.metadata):
-        return CreateTransferResult.METADATA_INVALID
-    if flags & MAKER_ONLY and not kind & PENDING:
-        return CreateTransferResult.MAKER_ONLY_TRANSFER_MUST_BE_PENDING
-    return CREATED
-
-
-def _may_name_account(account_id: str, kind: int, known: Container[str]) -> bool:
-    if kind & REVERSAL or not account_id:
-        return not account_id and bool(kind & _TARGETED)
-    return account_id in known or is_id(account_id)
-
-
-def _check_target_form(event: Transfer) -> CreateTransferResult:
-    if not event.target_id:
-        return CreateTransferResult.TARGET_ID_MUST_NOT_BE_EMPTY
-    if not is_id(event.target_id):
-        return CreateTransferResult.TARGET_ID_INVALID
-    return CreateTransferResult.TARGET_ID_MUST_BE_DIFFERENT if event.target_id == event.id else CREATED
 
 
 class TransferCreator:
@@ -130,7 +88,9 @@ class TransferCreator:
 
     def record(self, event: Transfer, result: Result) -> None:
         """Spends the id of a transfer that was refused because of the state at that moment."""
-        if (RECORDED if self.version > 1 else _RECORDED_1)[result]:
+        # Once the hold is raised, a late copy of this capture would succeed, next to the one that replaced it.
+        is_late_risk = event.flags & KEEP_REST and result is CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT
+        if is_late_risk or (RECORDED if self.version > 1 else _RECORDED_1)[result]:
             self._books.record_failure(event.id, result)
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
@@ -138,6 +98,9 @@ class TransferCreator:
         self._books.step()
         transfer_id, flags, transfers = event.id, event.flags, self._transfers
         if flags & ~_KNOWN_FLAGS or (flags & MAKER_ONLY and self.version < CALLERS_VERSION):
+            return CreateTransferResult.RESERVED_FLAG
+        uses_cards = flags & CARD_FLAGS or event.value_date
+        if uses_cards and self.version < CARDS_VERSION:
             return CreateTransferResult.RESERVED_FLAG
         if transfer_id in transfers.rows or transfer_id in transfers.recalled:
             existing = self.find_existing(event)
@@ -150,22 +113,34 @@ class TransferCreator:
         result = check_form(event, self._accounts.rows)
         if result:
             return result
-        if flags & _SETTLING:
+        if uses_cards:
+            self._books.use_cards()
+            if result := self._check_value_date(event, time):
+                return result
+        if flags & (POST | VOID | ADJUST):
             result = self._settle(event, time)
         else:
             result = self._reverse(event, time) if flags & REVERSAL else self._transfer(event, time)
         return self._discreet(event, result) if self._books.prefix and result in OF_FOREIGN_CREDIT else result
 
+    def _check_value_date(self, event: Transfer, time: int) -> CreateTransferResult:
+        if event.value_date is None:
+            return CREATED
+        day, calendar = day_number(event.value_date), self._books.calendar
+        if not 0 < day <= min(DAY_MAX, calendar.day_of(event.timestamp if event.flags & IMPORTED else time)):
+            return CreateTransferResult.VALUE_DATE_OUT_OF_RANGE
+        return CreateTransferResult.PERIOD_CLOSED if day <= calendar.closed else CREATED
+
     def _discreet(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
         """The result as a limited caller may know it."""
-        credited, target = event.credit_account, self._transfers.find(event.target_id)
+        credited, target = event.credit_account, self._transfers.target(event.target_id)
         if target is not None:
             credited = self._accounts.ids[target.debit if event.flags & REVERSAL else target.credit]
         return result if is_theirs(credited, self._books.prefix) else OF_FOREIGN_CREDIT[result]
 
     def _target(self, event: Transfer) -> Movement | None:
         """None also if the id is that of a transaction, or the caller may not know the transfer."""
-        target = self._transfers.find(event.target_id)
+        target = self._transfers.target(event.target_id)
         return target if target is not None and target.flags != NOTE and is_visible(self._books, target) else None
 
     def _may_target(self, event: Transfer, target: Movement) -> bool:
@@ -189,9 +164,10 @@ class TransferCreator:
         account_ids = self._accounts.ids
         if not is_visible(self._books, found):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_DEBIT_ACCOUNT
-        if event.flags != found.flags:
+        flags = event.flags if self.version < CARDS_VERSION else event.flags & ~TAKE_REST
+        if flags != (found.flags & ~VOID if found.flags & ADJUST else found.flags):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_FLAGS
-        if event.target_id != found.target_id:
+        if event.target_id != hold_id(found.target_id):
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_TARGET_ID
         if event.timeout_s != found.timeout_s:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_TIMEOUT
@@ -204,7 +180,7 @@ class TransferCreator:
         # A version 1 transfer is in the books as sent, without an inherited reference or code.
         references, codes = [event.reference], [event.code]
         if event.target_id:
-            target = self._transfers.find(event.target_id)
+            target = self._transfers.target(event.target_id)
             assert target is not None, "the command names it, so it is in memory or recalled"
             reference, code = self._filled_in(event, target)
             references.append(reference)
@@ -215,21 +191,32 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CURRENCY
         if found.code not in codes:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_CODE
-        # Like the currency, metadata may be left out. A client of an older release can only do that.
+        # Like the currency, metadata and the value date may be left out. An older client can only do that.
         if event.metadata and text_of(event.metadata) != found.metadata:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA
+        if event.value_date is not None:
+            day = found.value_date or self._books.calendar.day_of(found.timestamp)
+            if day_number(event.value_date) != day:
+                return CreateTransferResult.EXISTS_WITH_DIFFERENT_VALUE_DATE
         return CreateTransferResult.EXISTS
 
     @staticmethod
     def _names(named: str, account_id: str, flags: int) -> bool:
-        return named == account_id or (not named and bool(flags & _TARGETED))
+        return named == account_id or (not named and bool(flags & HAS_TARGET))
 
-    @staticmethod
-    def _has_amount(event: Transfer, found: Movement) -> bool:
+    def _has_amount(self, event: Transfer, found: Movement) -> bool:
         """Whether the event asks for the amount that moved, including amounts that the ledger chose."""
+        if event.flags & TAKE_REST:
+            # If something is left to send back, the id was that of a partial refund.
+            is_partial = (
+                found.flags & REVERSAL and self._transfers.reversed_amounts.of(found.link) < found.target_amount
+            )
+            return event.amount is None and not is_partial
+        if event.flags & ADJUST:
+            return event.amount in (None, found.hold_total)
         if event.amount is None:
-            return bool(event.flags & _TARGETED) and found.amount == found.target_amount
-        return found.amount <= event.amount if event.flags & _BALANCING else found.amount == event.amount
+            return bool(event.flags & HAS_TARGET) and found.amount == found.target_amount
+        return found.amount <= event.amount if event.flags & BALANCING else found.amount == event.amount
 
     def _filled_in(self, event: Transfer, target: Movement) -> tuple[str, int]:
         """Reference and code of a post, void or reversal: its own, or else its target's."""
@@ -256,11 +243,13 @@ class TransferCreator:
             result = self._check_import(event, debit, credit)
             if result:
                 return result
-        if (accounts.guards[debit] | accounts.guards[credit]) & (FROZEN | CLOSED):
-            return self._check_open(debit, credit)
+        if result := self._check_open(debit, credit, flags):
+            return result
         amount = event.amount
-        assert amount is not None, "check_form refuses it"
-        if flags & _BALANCING:
+        if amount is None:
+            own = accounts.credits_posted[debit] - accounts.debits_posted[debit]
+            amount = max(0, own - accounts.debits_pending[debit])
+        elif flags & BALANCING:
             amount = self._balance(amount, flags, debit, credit)
         result = self._check_room(debit, credit, amount, flags, time + event.timeout_s * NANOSECONDS)
         if result:
@@ -281,23 +270,28 @@ class TransferCreator:
         return CreateTransferResult.IMPORTED_EVENT_TIMEOUT_MUST_BE_ZERO if event.timeout_s else CREATED
 
     def _regresses(self, event: Transfer) -> bool:
-        """Whether an imported event is dated before an entry in the books: timestamps must ascend from row to row."""
+        """Whether an imported event is dated before an entry in the books: timestamps must ascend from row to row.
+
+        A closed period counts as an entry at its end, because clients of 0.3.0 do not know PERIOD_CLOSED.
+        """
         transfers = self._transfers
+        if self._books.calendar.is_closed_at(event.timestamp):
+            return True
         last_expiry_at = 0 if self.version == 1 else transfers.last_expiry_at
         return event.timestamp <= max(transfers.last_timestamp, last_expiry_at)
 
     def _balance(self, amount: int, flags: int, debit: int, credit: int) -> int:
         """As much of the amount as the balances allow, whether or not the accounts are flagged with limits."""
         accounts = self._accounts
-        if flags & _BALANCING_DEBIT:
+        if flags & BALANCING_DEBIT:
             funds = accounts.credits_posted[debit] + accounts.limits[debit]
             amount = min(amount, max(0, funds - accounts.debits_posted[debit] - accounts.debits_pending[debit]))
-        if flags & _BALANCING_CREDIT:
+        if flags & BALANCING_CREDIT:
             used = accounts.credits_posted[credit] + accounts.credits_pending[credit]
             amount = min(amount, max(0, accounts.debits_posted[credit] - used))
         return amount
 
-    # Settling a pending transfer.
+    # Settling or adjusting a pending transfer.
 
     def _settle(self, event: Transfer, time: int) -> CreateTransferResult:
         target = self._target(event)
@@ -306,9 +300,11 @@ class TransferCreator:
         result = self._check_matches_pending(event, target)
         if result:
             return result
+        if event.flags & ADJUST:
+            return self._adjust(event, target, time)
         reserved = target.amount
         amount = reserved if event.amount is None else event.amount
-        if amount > reserved:
+        if amount > reserved and not event.flags & FORCED:
             return CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT
         if event.flags & VOID and amount < reserved:
             return CreateTransferResult.PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT
@@ -319,11 +315,59 @@ class TransferCreator:
             return CreateTransferResult.TARGET_NOT_PERMITTED
         if event.flags & IMPORTED and self._regresses(event):
             return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS
-        if event.flags & POST:
-            result = self._check_open(target.debit, target.credit)
-            if result:
-                return result
-        self._enter(event, time, debit=target.debit, credit=target.credit, amount=amount, target=target)
+        if event.flags & POST and (result := self._check_post(event.flags, target, amount)):
+            return result
+        self._enter(event, time, target, amount=amount)
+        if has_successor(event.flags, amount, reserved):
+            total = captured_before(target) + reserved
+            self._books.continue_hold(target, rest=reserved - amount, total=total, expires_at=expiry_of(target))
+        return CREATED
+
+    def _check_post(self, flags: int, hold: Movement, amount: int) -> CreateTransferResult:
+        if hold.flags & CLOSING and flags & (FORCED | KEEP_REST) == FORCED:
+            result = self._check_final(hold, amount)
+        else:
+            result = self._check_open(hold.debit, hold.credit, flags)
+        if result or amount <= hold.amount:
+            return result
+        return self._check_room(hold.debit, hold.credit, amount - hold.amount, flags, 0)
+
+    def _check_final(self, hold: Movement, amount: int) -> CreateTransferResult:
+        """For the post of a closing hold. Nothing can reopen its accounts then, so no money may be left in them."""
+        accounts = self._accounts
+        if accounts.guards[hold.debit] & CLOSED and not hold.flags & CLOSING_DEBIT:
+            return CreateTransferResult.DEBIT_ACCOUNT_ALREADY_CLOSED
+        if accounts.guards[hold.credit] & CLOSED and not hold.flags & CLOSING_CREDIT:
+            return CreateTransferResult.CREDIT_ACCOUNT_ALREADY_CLOSED
+        for flag, row, change in ((CLOSING_DEBIT, hold.debit, -amount), (CLOSING_CREDIT, hold.credit, amount)):
+            left = accounts.credits_posted[row] - accounts.debits_posted[row] + change
+            held = accounts.debits_pending[row] + accounts.credits_pending[row] - hold.amount
+            if hold.flags & flag and (left or held):
+                return CreateTransferResult.ACCOUNT_NOT_EMPTY
+        return CREATED
+
+    def _adjust(self, event: Transfer, hold: Movement, time: int) -> CreateTransferResult:
+        if result := self._check_still_pending(hold, time):
+            return result
+        captured, prefix = captured_before(hold), self._books.prefix
+        rest = hold.amount if event.amount is None else event.amount - captured
+        expires_at = deadline(time, event.timeout_s) or expiry_of(hold)
+        grows = rest > hold.amount or 0 < expiry_of(hold) < expires_at
+        may_debit = not prefix or is_theirs(self._accounts.ids[hold.debit], prefix)
+        if not self._may_target(event, hold) or (grows and not may_debit):
+            return CreateTransferResult.TARGET_NOT_PERMITTED
+        if rest < 0:
+            return CreateTransferResult.TOTAL_BELOW_CAPTURED
+        # Like a void, giving back works on frozen and closed accounts. But a closing hold must stay as it is.
+        if (grows or hold.flags & CLOSING) and (result := self._check_open(hold.debit, hold.credit, 0)):
+            return result
+        if expires_at > TIME_MAX:
+            return CreateTransferResult.OVERFLOWS_TIMEOUT
+        if rest > hold.amount and (result := self._check_room(hold.debit, hold.credit, rest - hold.amount, PENDING, 0)):
+            return result
+        ending = structs.replace(event, flags=event.flags | VOID)
+        self._enter(ending, time, hold, amount=hold.amount, hold_total=captured + rest)
+        self._books.continue_hold(hold, rest=rest, total=captured + rest, expires_at=expires_at)
         return CREATED
 
     def _check_matches_pending(self, event: Transfer, target: Movement) -> CreateTransferResult:
@@ -365,25 +409,27 @@ class TransferCreator:
             return CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED
         if not self._may_target(event, target):
             return CreateTransferResult.TARGET_NOT_PERMITTED
-        amount = target.amount if event.amount is None else event.amount
-        if amount + transfers.reversed_amounts.of(target.row) > target.amount:
+        left = target.amount - transfers.reversed_amounts.of(target.row)
+        amount = left if event.flags & TAKE_REST else target.amount if event.amount is None else event.amount
+        if amount > left or (event.flags & TAKE_REST and not left):
             return CreateTransferResult.EXCEEDS_REVERSIBLE_AMOUNT
         if event.flags & IMPORTED and self._regresses(event):
             return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS
-        result = self._check_open(debit, credit)
+        result = self._check_open(debit, credit, event.flags)
         if result:
             return result
         result = self._check_room(debit, credit, amount, event.flags, 0)
         if result:
             return result
-        self._enter(event, time, debit=debit, credit=credit, amount=amount, target=target)
+        self._enter(event, time, target, amount=amount)
         return CREATED
 
     # Checks that all kinds share.
 
-    def _check_open(self, debit: int, credit: int) -> CreateTransferResult:
-        of_debit, of_credit = self._accounts.guards[debit], self._accounts.guards[credit]
-        if not (of_debit | of_credit) & (FROZEN | CLOSED):
+    def _check_open(self, debit: int, credit: int, flags: int) -> CreateTransferResult:
+        stops = CLOSED if flags & FORCED else FROZEN | CLOSED
+        of_debit, of_credit = self._accounts.guards[debit] & stops, self._accounts.guards[credit] & stops
+        if not of_debit | of_credit:
             return CREATED
         if of_debit & FROZEN:
             return CreateTransferResult.DEBIT_ACCOUNT_FROZEN
@@ -402,6 +448,8 @@ class TransferCreator:
             return self._overflow(debit, credit, amount, flags)
         if expires_at > TIME_MAX:
             return CreateTransferResult.OVERFLOWS_TIMEOUT
+        if flags & FORCED:
+            return CREATED
         guards = accounts.guards
         if guards[debit] & LIMITS_DEBITS and debits > accounts.credits_posted[debit] + accounts.limits[debit]:
             return CreateTransferResult.EXCEEDS_CREDITS
@@ -425,12 +473,20 @@ class TransferCreator:
             return CreateTransferResult.OVERFLOWS_DEBITS
         return CreateTransferResult.OVERFLOWS_CREDITS
 
-    def _enter(self, event: Transfer, time: int, *, debit: int, credit: int, amount: int, target: Movement) -> None:
+    def _enter(self, event: Transfer, time: int, target: Movement, *, amount: int, hold_total: int = 0) -> None:
         """Enters a settlement or reversal that has passed all checks. Must succeed."""
         reference, code = self._filled_in(event, target)
         if reference != event.reference:
             event = structs.replace(event, reference=reference)
         timestamp = event.timestamp if event.flags & IMPORTED else time
+        debit, credit = (target.credit, target.debit) if event.flags & REVERSAL else (target.debit, target.credit)
         self._books.enter(
-            event, debit=debit, credit=credit, amount=amount, timestamp=timestamp, code=code, target=target
+            event,
+            debit=debit,
+            credit=credit,
+            amount=amount,
+            timestamp=timestamp,
+            code=code,
+            target=target,
+            hold_total=hold_total,
         )

@@ -18,24 +18,28 @@ def operate(books: Books, act: Operate, time: int) -> OperatorResult:
     row = accounts.rows.get(act.account_id)
     if row is None:
         return OperatorResult.ACCOUNT_NOT_FOUND
-    if act.action == OperatorAction.SET_OVERDRAFT_LIMIT:
+    is_forced = act.action == OperatorAction.FORCE_OVERDRAFT_LIMIT
+    if is_forced or act.action == OperatorAction.SET_OVERDRAFT_LIMIT:
         limit = act.overdraft_limit
-        if result := _set_overdraft_limit(accounts, row, limit):
+        if result := _set_overdraft_limit(accounts, row, limit, is_forced=is_forced):
             return result
+        if is_forced:
+            books.use_cards()
     elif act.action == OperatorAction.FREEZE:
         accounts.guards[row] |= FROZEN
     else:
         assert act.action == OperatorAction.UNFREEZE
         accounts.guards[row] &= ~FROZEN
     if books.switch is not None:
-        books.note(NoteKind(act.action), row, Details(time, limit))
+        books.note(NoteKind.OVERDRAFT_LIMIT if is_forced else NoteKind(act.action), row, Details(time, limit))
     return OperatorResult.DONE
 
 
-def _set_overdraft_limit(accounts: Accounts, row: int, limit: int) -> OperatorResult:
+def _set_overdraft_limit(accounts: Accounts, row: int, limit: int, *, is_forced: bool) -> OperatorResult:
     if not is_amount(limit) or not accounts.guards[row] & LIMITS_DEBITS:
         return OperatorResult.OVERDRAFT_LIMIT_INVALID
-    if accounts.debits_pending[row] + accounts.debits_posted[row] > accounts.credits_posted[row] + limit:
+    used = accounts.debits_pending[row] + accounts.debits_posted[row] - accounts.credits_posted[row]
+    if used > limit and not is_forced:
         return OperatorResult.OVERDRAFT_LIMIT_BELOW_USE
     accounts.first_limits.setdefault(row, accounts.limits[row])
     accounts.limits[row] = limit

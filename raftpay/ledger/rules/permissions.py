@@ -10,6 +10,7 @@ entry. What needs no rows, such as whose account is debited, the leader checks b
 4. It may reverse what it was paid.
 5. A hold from before version 4 has no caller. Rule 3 does not apply to it, and the leader checks rule 2
    (service/hold_owners.py).
+6. Whoever may post a hold may lower or shorten it. To raise or extend it, the debit account must be theirs too.
 """
 
 from collections.abc import Mapping

@@ -4,10 +4,12 @@ reconcile/replaying.py plans the steps, and ledger.py calls this. Every step obe
 
 1. A step takes effect whole or not at all. A refusal spends no id, and no later step is tried.
 2. A balancing transfer moves its whole amount, or is refused.
-3. If a hold has expired since, its post becomes a plain transfer with the same id, and its void one of amount 0.
+3. If a hold has expired since, its post becomes a plain transfer with the same id, and its void or ADJUST one of
+   amount 0.
 4. An imported event keeps its timestamp if nothing later is in the ledger, and else is dated now, like all others.
 5. A note or an act keeps its old time, by which a later plan recognises it.
 6. Notes have no ids, so a replay does nothing if another has taken effect since it was planned.
+7. A value date in a period that has been closed since is dropped, so the transfer counts today.
 """
 
 from collections.abc import Sequence
@@ -15,6 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftpay.ledger.days import PERIOD_SETTINGS
 from raftpay.ledger.metadata import pairs_of, text_of
 from raftpay.ledger.notes import Details, NoteKind
 from raftpay.ledger.results import CreateAccountResult, CreateTransferResult
@@ -26,9 +29,10 @@ from raftpay.ledger.rules.create_transactions import TransactionCreator
 from raftpay.ledger.rules.create_transfers import CREATED, TransferCreator
 from raftpay.ledger.rules.forms import is_id
 from raftpay.ledger.rules.operate import operate, update_account
+from raftpay.ledger.rules.transfer_form import BALANCING
 from raftpay.ledger.tables.books import IMPORTED, Books
 from raftpay.ledger.tables.pendings import expiry_of
-from raftpay.ledger.transfers import POST, VOID
+from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST, VOID
 from raftpay.ledger.types import (
     ID_LENGTH_MAX,
     LEGS_MAX,
@@ -91,14 +95,16 @@ def _is_well_formed(step: Step) -> bool:
     if isinstance(asked, CreateTransactions):
         return len(asked.events) == 1 and all(is_id(one.id) and is_id(one.reverses or one.id) for one in asked.events)
     if isinstance(asked, SpendId):
-        return is_id(asked.id) and asked.result <= _R.CONDITION_NOT_MET and asked.place <= LEGS_MAX
-    if isinstance(asked, Act) and isinstance(asked.change, SetSetting) and not _is_unit(asked.change):
+        return is_id(asked.id) and asked.result < len(_R) and asked.place <= LEGS_MAX
+    if isinstance(asked, Act) and isinstance(asked.change, SetSetting) and not _comes_back(asked.change):
         return False
     return not isinstance(asked, Act) or (" " in asked.what and len(asked.what) <= _ACT_LENGTH_MAX)
 
 
-def _is_unit(change: SetSetting) -> bool:
-    """The only settings that come back. The others describe the old cluster."""
+def _comes_back(change: SetSetting) -> bool:
+    """Only those of periods and units do. The others describe the old cluster."""
+    if change.key.startswith(PERIOD_SETTINGS):
+        return True
     return change.key.startswith("unit/") and change.value.isdigit() and len(change.value) <= 2
 
 
@@ -123,14 +129,18 @@ class _Replayer:
             return result
         expired = set(step.expired)
         for event in step.transfers:
-            if event.id in expired and (hold := self._timed_hold(event.id)):
+            if event.id in expired and (hold := self._timed_hold(event.target_id or event.id)):
                 self._books.expire(hold, last)
         return CREATED
 
     def _timed_hold(self, id_: str) -> Movement | None:
         """If it is open, and has a timeout."""
-        hold = self._books.transfers.find(id_)
-        return hold if hold is not None and hold.timeout_s and self._books.pendings.is_open(hold.link) else None
+        hold = self._books.transfers.target(id_)
+        return (
+            hold
+            if hold and hold.flags & PENDING and hold.timeout_s and self._books.pendings.is_open(hold.link)
+            else None
+        )
 
     def _make(self, step: Step, time: int) -> int:
         books, asked = self._books, step.request
@@ -167,8 +177,8 @@ def _chain(creator: Creator[EventT], events: Sequence[EventT], time: int) -> int
 
 class _Accounts(AccountOpener):
     def create(self, event: Account, time: int) -> CreateAccountResult:
-        last = max(self._books.accounts.created_at[-1:], default=0)
-        return super().create(event if last < event.timestamp < time else replace(event, timestamp=time), time)
+        keeps_its_date = event.timestamp < time and not self._regresses(event)
+        return super().create(event if keeps_its_date else replace(event, timestamp=time), time)
 
 
 class _Transfers(TransferCreator):
@@ -177,10 +187,16 @@ class _Transfers(TransferCreator):
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         if event.flags & IMPORTED and not self._keeps_its_date(event, time):
             event = replace(event, timestamp=time)
+        if self._check_value_date(event, time):
+            event = replace(event, value_date=None)
         result = super().create(event, time)
+        # If its hold expired before a raise came back, a post may exceed it.
+        if result is _R.EXCEEDS_PENDING_TRANSFER_AMOUNT or result is _R.PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT:
+            hold = self._target(event)
+            result = (hold and self._check_still_pending(hold, time)) or result
         if result is _R.PENDING_TRANSFER_EXPIRED:
             return self._without_hold(event, time)
-        if not result and self._transfers.open.amounts[-1] != event.amount:
+        if not result and event.flags & BALANCING and self._transfers.open.amounts[-1] != event.amount:
             return _R.EXCEEDS_CREDITS if event.flags & TransferFlag.BALANCING_DEBIT else _R.EXCEEDS_DEBITS
         return result
 
@@ -198,7 +214,8 @@ class _Transfers(TransferCreator):
         return result
 
     def _without_hold(self, event: Transfer, time: int) -> CreateTransferResult:
-        plain, hold = replace(event, flags=event.flags & ~(POST | VOID), target_id=""), self._target(event)
+        plain = replace(event, flags=event.flags & ~(POST | VOID | KEEP_REST | ADJUST), target_id="", timeout_s=0)
+        hold = self._target(event)
         assert hold is not None, "it has expired"
         if event.flags & POST:
             return super().create(plain, time)

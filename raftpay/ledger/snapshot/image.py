@@ -198,10 +198,11 @@ class LedgerImage:
             oldest = block.texts(FIRST_VERSION)
             if later := [runs_of(column, first, last) for column in block.texts(row_version)[len(oldest) :]]:
                 yield RunsPart([(packed(counts), _texts(texts, 0, len(texts))) for counts, texts in later])
-            yield MovementsPart(
-                [_texts(column, first, last) for column in oldest],
-                [packed(column[first:last]) for column in block.columns(row_version)],
-            )
+            numbers = [packed(column[first:last]) for column in block.columns(row_version)]
+            for place in range(len(block.columns(FIRST_VERSION)), len(numbers)):
+                if numbers[place] == bytes(len(numbers[place])):
+                    numbers[place] = b""
+            yield MovementsPart([_texts(column, first, last) for column in oldest], numbers)
         for first, last in spans(min(len(block.failed), self._head.failed - block.first_failed)):
             ids = block.failed[first:last]
             yield RefusalsPart(ids, block.refusals[first:last]) if self._switch else FailedPart(ids)

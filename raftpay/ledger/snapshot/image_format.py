@@ -95,7 +95,7 @@ class BlockHead(Struct, frozen=True, array_like=True, tag=2):
 
 
 class MovementsPart(Struct, frozen=True, array_like=True, tag=3):
-    """Some rows of the block, in the order of Cells.texts and Cells.columns."""
+    """Some rows of the block, in the order of Cells.texts and Cells.columns. A later column of zeros is empty."""
 
     texts: list[list[str]]
     columns: list[bytes]

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from raftpay import native
 from raftpay.ledger.receipts import NO_REFUSAL
-from raftpay.ledger.row import Cells, Movement
+from raftpay.ledger.row import FIRST_VERSION, Cells, Movement
 from raftpay.ledger.sealed import BalanceColumns
 from raftpay.ledger.slices import at_once
 from raftpay.ledger.snapshot.digest import FoldState, packed, unpacked
@@ -44,6 +44,7 @@ from raftpay.ledger.snapshot.image_format import (
     spans,
 )
 from raftpay.ledger.snapshot.window import Cut, WindowSizes
+from raftpay.ledger.successors import hold_id, is_successor
 from raftpay.ledger.tables import remains
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.books import Books, Switch
@@ -147,7 +148,10 @@ class _Loading:
             raise ValueError(f"columns of the ledger snapshot have {found} texts, expected {len(columns)} of {rows}")
         for column, texts in zip(columns, all_texts, strict=True):
             column.extend(texts)
-        _extend(block.columns(version - 1), _widened(part.columns) if version == 2 else part.columns, rows=rows)
+        numbers, data = block.columns(version - 1), _widened(part.columns) if version == 2 else part.columns
+        for place in range(len(block.columns(FIRST_VERSION)), min(len(numbers), len(data))):
+            data[place] = data[place] or bytes(rows * numbers[place].itemsize)
+        _extend(numbers, data, rows=rows)
         block.pad()
 
     def finish(self) -> Restored:
@@ -161,6 +165,8 @@ class _Loading:
         self._check_accounts_of_transfers()
         self._check_pendings()
         self._number_transfers()
+        if books.uses_cards:
+            self._number_successors()
         self._check_cuts()
         cuts = self._replay()
         for line in at_once(trial_balance(books.accounts, books.transfers)):
@@ -231,6 +237,13 @@ class _Loading:
         if len(transfers.rows) != count or len(books.failed_ids) != failed_count:
             raise ValueError("the ledger snapshot has the same transfer id twice")
 
+    def _number_successors(self) -> None:
+        tables: list[tuple[Sequence[int], Cells]] = [(part.rows, part.cells) for part in self._remains]
+        tables += [(range(block.first, block.end), block) for block in self._blocks if block.pending_rows]
+        for rows, cells in tables:
+            for place in compress(range(len(rows)), map(is_successor, cells.flags)):
+                self._books.transfers.newest[hold_id(cells.ids[place])] = rows[place]
+
     def _check_accounts_of_transfers(self) -> None:
         size = len(self._books.accounts)
         tables = (*self._blocks, *(part.cells for part in self._remains))
@@ -271,10 +284,10 @@ class _Loading:
     def _expiries(self) -> Iterator[tuple[int, int]]:
         """The open slots that can expire, and when."""
         for cells in (*(kept.cells for kept in self._remains), *(b for b in self._blocks if b.pending_rows)):
-            rows = zip(cells.links, cells.timestamps, cells.timeouts, strict=True)
-            for slot, timestamp, timeout_s in compress(rows, self._books.pendings.open_among(cells)):
+            rows = zip(cells.links, cells.timestamps, cells.timeouts, cells.deadlines, strict=True)
+            for slot, timestamp, timeout_s, expires_at in compress(rows, self._books.pendings.open_among(cells)):
                 if timeout_s:
-                    yield slot, timestamp + timeout_s * NANOSECONDS
+                    yield slot, expires_at or timestamp + timeout_s * NANOSECONDS
 
     def _check_cuts(self) -> None:
         head = self._head

@@ -22,7 +22,7 @@ from raftpay.ledger.sealed import BalanceColumns, SegmentAccounts, SegmentRows
 from raftpay.ledger.snapshot.digest import StateDigest
 from raftpay.ledger.tables.accounts import Accounts
 from raftpay.ledger.tables.books import Books
-from raftpay.ledger.tables.id_rows import forget, rows_of
+from raftpay.ledger.tables.id_rows import forget, forget_successors, rows_of
 from raftpay.ledger.tables.remains import Part
 from raftpay.ledger.transfers import Block
 
@@ -280,7 +280,10 @@ class Window:
         """A copy with only the open pending transfers. All other rows are forgotten. Its slots are in that range."""
         is_open = self._books.pendings.open_among(part.cells)
         is_gone = is_open.translate(_INVERTED)
-        forget(self._books.transfers.rows, selected(part.cells.ids, is_gone), selected(part.rows, is_gone))
+        transfers, gone = self._books.transfers, (selected(part.cells.ids, is_gone), selected(part.rows, is_gone))
+        forget(transfers.rows, *gone)
+        if transfers.newest:
+            forget_successors(transfers.newest, *gone)
         kept = part.only(is_open)
         if self._books.forgets:
             self._books.pendings.keep(first_slot, last_slot, kept.cells.links, bytes(len(kept)))

@@ -11,22 +11,36 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raftpay.ledger.days import Calendar, day_number
 from raftpay.ledger.metadata import text_of
 from raftpay.ledger.notes import Details, NoteKind, reference_for
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.row import Movement
+from raftpay.ledger.successors import SUCCESSOR, hold_id, is_successor, next_id
 from raftpay.ledger.tables.accounts import CLOSED, Accounts
 from raftpay.ledger.tables.histories import Histories
 from raftpay.ledger.tables.movements import Movements
-from raftpay.ledger.tables.pendings import EXPIRIES_PER_COMMAND_MAX, Pendings, status_after
+from raftpay.ledger.tables.pendings import EXPIRIES_PER_COMMAND_MAX, NANOSECONDS, Pendings, deadline, status_after
 from raftpay.ledger.tables.settings import Settings
-from raftpay.ledger.transfers import EXPIRY, KINDS, NO_LINK, NOTE, PENDING, POST, REVERSAL, VOID, balance_change
+from raftpay.ledger.transfers import (
+    EXPIRY,
+    KINDS,
+    NO_LINK,
+    NOTE,
+    PENDING,
+    POST,
+    REVERSAL,
+    TAKE_REST,
+    VOID,
+    balance_change,
+)
 from raftpay.ledger.types import Access, Account, Transfer, TransferFlag
 
 CLOSING_DEBIT: Final = int(TransferFlag.CLOSING_DEBIT)
 CLOSING_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT)
 IMPORTED: Final = int(TransferFlag.IMPORTED)
 CLOSING: Final = CLOSING_DEBIT | CLOSING_CREDIT
+_USES_CARDS: Final = "ledger/cards"
 
 # The event behind an expiry row: no id, no reference, and no client sent it.
 _EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
@@ -98,6 +112,20 @@ class Books:
         entry = self.access.get(self.caller)
         self.prefix = "" if entry is None else entry.accounts
 
+    @property
+    def calendar(self) -> Calendar:
+        return Calendar.of(self.settings.values)
+
+    @property
+    def uses_cards(self) -> bool:
+        """Whether anything of CARDS_VERSION was ever tried."""
+        return _USES_CARDS in self.settings.values
+
+    def use_cards(self) -> None:
+        """With a setting there is no way back to a version whose nodes would misread the rows. Never taken back."""
+        if not self.uses_cards:
+            self.settings.put(_USES_CARDS, b"yes")
+
     def open_account(self, event: Account, created_at: int) -> None:
         first_row = 0 if self.switch is None else len(self.transfers)
         self.accounts.add(event, created_at, caller=self.caller, first_row=first_row)
@@ -127,34 +155,27 @@ class Books:
         timestamp: int,
         code: int,
         target: Movement | None = None,
+        hold_total: int = 0,
+        expires_at: int = 0,
     ) -> None:
         """Enters a transfer that has passed all checks, or an expiry. Cannot fail.
 
         debit, credit: account rows. amount: what actually moves. target: the transfer being posted, voided, reversed or
-        expired.
+        expired, or the row that a successor continues. hold_total, expires_at: as in Movement.
         """
-        transfers, accounts, flags = self.transfers, self.accounts, event.flags
+        transfers, accounts, flags = self.transfers, self.accounts, event.flags & ~TAKE_REST
         block = transfers.open
         row = block.first + len(block.ids)
         link, target_id, target_amount = NO_LINK, "", 0
         if flags & KINDS:
-            if target is not None:
+            if target is not None and not flags & PENDING:
                 target_id, target_amount = target.id, target.amount
-            link = self._note_kind(row, event, amount, timestamp, target)
+            link = self._note_kind(row, flags, amount, expires_at or deadline(timestamp, event.timeout_s), target)
             self._move(debit, credit, balance_change(flags, amount, target_amount))
         else:
             accounts.debits_posted[debit] += amount
             accounts.credits_posted[credit] += amount
-        if flags == EXPIRY:
-            transfers.expiries += 1
-            transfers.last_expiry_at = timestamp
-        else:
-            # Equal only for the record of acts, and for the legs of a transaction.
-            assert timestamp >= transfers.last_timestamp
-            transfers.rows[event.id] = row
-            transfers.last_timestamp = timestamp
-            if flags & IMPORTED and timestamp < transfers.last_expiry_at:
-                transfers.is_overtaken = True
+        self._note_row(row, event.id, flags, timestamp)
         block.ids.append(event.id)
         block.references.append(event.reference)
         block.target_ids.append(target_id)
@@ -167,9 +188,12 @@ class Books:
         block.links.append(link)
         block.target_amounts.append(target_amount)
         block.timeouts.append(event.timeout_s)
-        block.callers.append(self.caller)
+        block.callers.append(target.caller if target is not None and flags & PENDING else self.caller)
         block.metadata.append(text_of(event.metadata) or ("" if target is None or flags == EXPIRY else target.metadata))
         block.transaction_ids.append(self.transaction_id)
+        block.value_dates.append(day_number(event.value_date) if event.value_date else 0)
+        block.hold_totals.append(hold_total)
+        block.deadlines.append(expires_at)
         block.pad()
         self.volume += amount
         if flags & CLOSING:
@@ -177,6 +201,25 @@ class Books:
         elif target is not None and flags & (VOID | EXPIRY):
             self._set_closed(target.flags, debit, credit, is_closed=False)
         self.histories.add(row, debit=debit, credit=credit)
+
+    def continue_hold(self, hold: Movement, *, rest: int, total: int, expires_at: int) -> None:
+        """Enters the successor of the hold that the last row has ended."""
+        block, time = self.transfers.open, self.transfers.last_timestamp
+        flags = int(SUCCESSOR | hold.flags & TransferFlag.MAKER_ONLY | block.flags[-1] & TransferFlag.LINKED)
+        timeout_s = -((time - expires_at) // NANOSECONDS) if expires_at else 0
+        event = Transfer(next_id(hold.id), "", "", rest, flags=flags, reference=hold.reference, timeout_s=timeout_s)
+        self.enter(
+            event,
+            debit=hold.debit,
+            credit=hold.credit,
+            amount=rest,
+            timestamp=time,
+            code=hold.code,
+            target=hold,
+            hold_total=total,
+            expires_at=expires_at,
+        )
+        self.transfers.newest[hold_id(hold.id)] = block.end - 1
 
     def note(
         self, kind: NoteKind, account: int, found: Details, metadata: str = "", of: tuple[str, int] = ("", NO_LINK)
@@ -191,12 +234,25 @@ class Books:
         if id_:
             transfers.rows[id_] = row
 
-    def _note_kind(self, row: int, event: Transfer, amount: int, timestamp: int, target: Movement | None) -> int:
+    def _note_row(self, row: int, id_: str, flags: int, timestamp: int) -> None:
+        transfers = self.transfers
+        if flags == EXPIRY:
+            transfers.expiries += 1
+            transfers.last_expiry_at = timestamp
+        else:
+            # Equal only for the record of acts, the legs of a transaction, and successors.
+            assert timestamp >= transfers.last_timestamp
+            transfers.rows[id_] = row
+            transfers.last_timestamp = timestamp
+            if flags & IMPORTED and timestamp < transfers.last_expiry_at:
+                transfers.is_overtaken = True
+
+    def _note_kind(self, row: int, flags: int, amount: int, expires_at: int, target: Movement | None) -> int:
         """Applies the effects on other transfers. Returns the link of the new row."""
-        flags, transfers = event.flags, self.transfers
+        transfers = self.transfers
         if flags & PENDING:
             transfers.open.pending_rows.append(row)
-            return self.pendings.open(timestamp, event.timeout_s)
+            return self.pendings.open(expires_at)
         assert target is not None
         if flags & REVERSAL:
             transfers.reversed_amounts.add(target.row, amount)
@@ -241,11 +297,19 @@ class Books:
         self.volume -= movement.amount
         if flags & PENDING:
             self.pendings.take_back_open(movement)
+            if is_successor(flags):
+                self._take_back_successor(hold_id(movement.id), transfers.movement(row - 1))
         elif flags & REVERSAL:
             transfers.reversed_amounts.add(movement.link, -movement.amount)
         elif flags & (POST | VOID):
             self._take_back_settlement(movement)
         transfers.pop()
+
+    def _take_back_successor(self, hold: str, ending: Movement) -> None:
+        if ending.target_id == hold:
+            del self.transfers.newest[hold]
+        else:
+            self.transfers.newest[hold] = ending.link
 
     def _take_back_settlement(self, settlement: Movement) -> None:
         target = self.transfers.find(settlement.target_id)

@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, MutableMapping
 
 from raftpay import native
+from raftpay.ledger.successors import hold_id
 from raftpay.ledger.transfers import Block
 
 if native.IS_COMPILED:
@@ -36,6 +37,16 @@ def forget(rows: MutableMapping[str, int], ids: list[str], numbers: "array[int]"
         rows.forget(ids, numbers)
     else:
         deque(map(rows.__delitem__, filter(None, ids)), maxlen=0)
+
+
+def forget_successors(newest: MutableMapping[str, int], ids: list[str], numbers: "array[int]") -> None:
+    """Removes from Movements.newest the holds whose newest row is one of these."""
+    if native.IS_COMPILED and isinstance(newest, native.IdRows):
+        newest.forget_successors(ids, numbers)
+        return
+    for hold, row in zip(map(hold_id, ids), numbers, strict=True):
+        if newest.get(hold) == row:
+            del newest[hold]
 
 
 def remember(rows: MutableMapping[str, int], block: Block) -> int:

@@ -9,6 +9,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 
 from raftpay.ledger.row import Movement
+from raftpay.ledger.successors import hold_id
 from raftpay.ledger.tables.id_rows import id_rows
 from raftpay.ledger.tables.remains import Remains
 from raftpay.ledger.tables.reversed_amounts import ReversedAmounts
@@ -43,6 +44,8 @@ class Movements:
     base: rows below it are no longer read here, though their block may still be in memory. Every balance and history in
         memory covers rows from the base on. base_segment: the number of segments below it.
     rows: id -> row, only for transfers in blocks and remains.
+    newest: id of a hold -> row of its newest successor (successors.py), while that is in blocks or remains.
+    recalled_newest: the same for holds that the current command names, if that row has left memory.
     remains: the open pending transfers of dropped blocks, and some that have ended since.
     recalled: id -> transfer of a dropped block that the current command names. recalled_legs: the legs of each such
         transaction that it reverses.
@@ -67,10 +70,12 @@ class Movements:
         "is_overtaken",
         "last_expiry_at",
         "last_timestamp",
+        "newest",
         "notes",
         "open",
         "recalled",
         "recalled_legs",
+        "recalled_newest",
         "remains",
         "reversed_amounts",
         "rows",
@@ -85,6 +90,8 @@ class Movements:
         self.base = first_number
         self.base_segment = 0
         self.rows = id_rows(ids.of_row)
+        self.newest = id_rows(lambda row: hold_id(ids.of_row(row)))
+        self.recalled_newest: dict[str, Movement] = {}
         self.recalled: dict[str, Movement] = {}
         self.recalled_legs: dict[str, list[Movement]] = {}
         self.reversed_amounts = ReversedAmounts()
@@ -140,6 +147,15 @@ class Movements:
         """The transfer, or the note of a transaction, with that id, if it is in memory."""
         row = self.rows.get(transfer_id)
         return self.recalled.get(transfer_id) if row is None else self.movement(row)
+
+    def newest_successor(self, hold: str) -> Movement | None:
+        """None if the hold has none, or that row has left memory."""
+        row = self.newest.get(hold)
+        return None if row is None else self.movement(row)
+
+    def target(self, target_id: str) -> Movement | None:
+        """The row on which a request with this target_id acts."""
+        return self.newest_successor(target_id) or self.recalled_newest.get(target_id) or self.find(target_id)
 
     def note_ended(self, pending: Movement, count: int) -> None:
         """count: 1 when the pending transfer has ended, -1 when that is rolled back."""

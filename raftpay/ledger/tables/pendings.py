@@ -28,7 +28,11 @@ _STALE_SLACK: Final = 1024
 
 def expiry_of(pending: Movement) -> int:
     """When the pending transfer expires, in nanoseconds; 0 means never."""
-    return pending.timestamp + pending.timeout_s * NANOSECONDS if pending.timeout_s else 0
+    return pending.expires_at or deadline(pending.timestamp, pending.timeout_s)
+
+
+def deadline(time: int, timeout_s: int) -> int:
+    return time + timeout_s * NANOSECONDS if timeout_s else 0
 
 
 def status_after(flags: int) -> int:
@@ -113,13 +117,13 @@ class Pendings:
     def next_slot(self) -> int:
         return self.slots[-1] + len(self.statuses) - (len(self.slots) - 1)
 
-    def open(self, timestamp: int, timeout_s: int) -> int:
+    def open(self, expires_at: int) -> int:
         """Registers another pending transfer. Returns its slot."""
         slot = self.next_slot
         self.statuses.append(PENDING_OPEN)
         self.open_count += 1
-        if timeout_s:
-            self.deadlines.add(timestamp + timeout_s * NANOSECONDS, slot)
+        if expires_at:
+            self.deadlines.add(expires_at, slot)
         return slot
 
     def take_back_open(self, pending: Movement) -> None:

@@ -62,6 +62,11 @@ class Remains:
     def part(self, number: int) -> Part:
         return self._parts[number]
 
+    def part_from(self, row: int) -> Part | None:
+        """The first that has this row or a later one."""
+        number = bisect_left(self._parts, row, key=lambda part: part.rows[-1])
+        return self._parts[number] if number < len(self._parts) else None
+
     def add(self, part: Part) -> None:
         """Appends a part that comes after all others. All its transfers are open."""
         self._parts.append(part)

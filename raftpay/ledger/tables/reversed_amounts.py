@@ -36,8 +36,11 @@ class ReversedAmounts:
         return pairs_of(list(self._parts.values()))
 
     def of(self, row: int) -> int:
+        return self.in_memory(row) + self.recalled.get(row, 0)
+
+    def in_memory(self, row: int) -> int:
         part = self._parts.get(row // _PART_ROWS)
-        return (part.get(row, 0) if part else 0) + self.recalled.get(row, 0)
+        return part.get(row, 0) if part else 0
 
     def add(self, row: int, amount: int) -> None:
         """amount: negative when a reversal is rolled back."""

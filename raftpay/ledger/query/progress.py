@@ -1,0 +1,113 @@
+"""What has become of a transfer since it was made, and which holds are open. queries.py calls this.
+
+Nothing is stored for it, so payments pay nothing: it follows from the rows that target the transfer.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from itertools import compress
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from raftpay.ledger.query.history import History
+from raftpay.ledger.records import PendingStatus, TransferRecord
+from raftpay.ledger.row import Cells, Movement
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.successors import captured_before
+from raftpay.ledger.tables.books import Books
+from raftpay.ledger.tables.pendings import PENDING_OPEN, POSTED, STATUS_NAMES, expiry_of, status_after
+from raftpay.ledger.transfers import PENDING, VOID
+
+
+class HoldState(NamedTuple):
+    """As in TransferRecord."""
+
+    pending_status: PendingStatus
+    captured: int
+    remaining: int
+    expires_at: int
+
+    @classmethod
+    def of(cls, newest: Movement, status: int = PENDING_OPEN, posted: int = 0) -> "HoldState":
+        """posted: by the row that ended it."""
+        remaining = newest.amount if status == PENDING_OPEN else 0
+        return cls(STATUS_NAMES[status], captured_before(newest) + posted, remaining, expiry_of(newest))
+
+    def told_in(self, record: TransferRecord) -> TransferRecord:
+        status, captured, remaining, expires_at = self
+        return replace(record, pending_status=status, captured=captured, remaining=remaining, expires_at=expires_at)
+
+
+class Progress:
+    """Holds no state of the ledger."""
+
+    def __init__(self, books: Books, history: History) -> None:
+        self._books, self._all = books, history
+
+    def complete(self, rows: Sequence[Movement], records: dict[str, TransferRecord]) -> Slices[None]:
+        """Adds to the records of these rows, which are by id, what has become of each as of the first slice."""
+        transfers, holds, old = self._books.transfers, list[Movement](), dict[int, str]()
+        end = transfers.firsts[0] if self._books.forgets else 0
+        for row in rows:
+            if row.flags & PENDING:
+                holds.append(row)
+            elif not row.flags & VOID:
+                records[row.id] = replace(records[row.id], refunded=transfers.reversed_amounts.in_memory(row.row))
+                if row.row < end:
+                    old[row.row] = row.id
+        if holds:
+            for id_, state in (yield from self._states(holds)).items():
+                records[id_] = state.told_in(records[id_])
+        if old:
+            for number, reversals in (yield from self._all.targeting(list(old), end=end)).items():
+                record = records[old[number]]
+                records[record.id] = replace(record, refunded=(record.refunded or 0) + reversals.amount)
+
+    def _states(self, holds: Sequence[Movement]) -> Slices[dict[str, HoldState]]:
+        """Only the first slice looks at open holds. What has ended by then never changes."""
+        transfers, status_of = self._books.transfers, self._books.pendings.try_status
+        newest = {hold.id: replace(transfers.newest_successor(hold.id) or hold, metadata="") for hold in holds}
+        statuses = {row.row: status_of(row.link) for row in newest.values()}
+        newest |= yield from self._all.last_successors(holds)
+        endings = yield from self._all.endings(
+            {row.row for row in newest.values() if statuses.get(row.row) in (None, POSTED)}
+        )
+        states = {}
+        for id_, row in newest.items():
+            if ending := endings.get(row.row):
+                status = status_after(ending.flags)
+                states[id_] = HoldState.of(row, status, ending.amount if status == POSTED else 0)
+            else:
+                states[id_] = HoldState.of(row, statuses[row.row] or PENDING_OPEN)
+        return states
+
+    def open_holds(
+        self, first: int, account: int | None, is_shown: Callable[[int], bool], take: Callable[[Movement], bool]
+    ) -> Slices[int | None]:
+        """Passes on the newest row of each open hold, from the row `first` on. They are all in memory.
+
+        account: only those that debit or credit it. is_shown: whether the caller may see an account.
+        take: returns False if it has no room for the row, whose number is then returned.
+        """
+        while found := self._rows_from(first):
+            rows, cells = found
+            start, first = bisect_left(rows, first), rows[-1] + 1
+            if account is None or account in cells.debits or account in cells.credits:
+                for place in compress(range(start, len(rows)), self._books.pendings.open_among(cells)[start:]):
+                    sides = cells.debits[place], cells.credits[place]
+                    is_wanted = (account is None or account in sides) and any(map(is_shown, sides))
+                    if is_wanted and not take(cells.at(place, rows[place])):
+                        return rows[place]
+            if cells is self._books.transfers.open:
+                break
+            yield
+        return None
+
+    def _rows_from(self, first: int) -> tuple[Sequence[int], Cells] | None:
+        """The next part of the remains, or block with holds, that reaches this row."""
+        transfers = self._books.transfers
+        if (part := transfers.remains.part_from(first)) is not None:
+            return part.rows, part.cells
+        blocks = (block for block in transfers.blocks if block.pending_rows and block.pending_rows[-1] >= first)
+        return next(((range(block.first, block.end), block) for block in blocks), None)

@@ -1,0 +1,92 @@
+# The checks of ledger/rules/create_transfers.py that need only rows and balances. Part of applying.pyx.
+
+# The results that are given here, of CreateTransferResult. Where another one may be due, Python is asked.
+cdef enum:
+    ASK = 255
+    CREATED = 0
+    LINKED_EVENT_FAILED = 1
+    EXISTS = 19
+    ID_ALREADY_FAILED = 20
+    DEBIT_ACCOUNT_NOT_FOUND = 34
+    CREDIT_ACCOUNT_NOT_FOUND = 35
+    PENDING_TRANSFER_NOT_FOUND = 38
+    EXCEEDS_PENDING_TRANSFER_AMOUNT = 44
+    PENDING_TRANSFER_ALREADY_POSTED = 46
+    PENDING_TRANSFER_ALREADY_VOIDED = 47
+    PENDING_TRANSFER_EXPIRED = 48
+    REVERSED_TRANSFER_NOT_FOUND = 49
+    EXCEEDS_REVERSIBLE_AMOUNT = 51
+    DEBIT_ACCOUNT_FROZEN = 56
+    CREDIT_ACCOUNT_FROZEN = 57
+    DEBIT_ACCOUNT_ALREADY_CLOSED = 58
+    CREDIT_ACCOUNT_ALREADY_CLOSED = 59
+    EXCEEDS_CREDITS = 67
+    EXCEEDS_DEBITS = 68
+    CONDITION_ACCOUNT_NOT_FOUND = 80
+    CONDITION_NOT_MET = 81
+
+
+cdef inline bint _names(int32_t named, int32_t account) noexcept:
+    return named == account or named == UNNAMED
+
+
+cdef inline void _prefetch_balances(Balances *of, int32_t dr, int32_t cr) noexcept:
+    prefetch(&of.guards[dr])
+    prefetch(&of.guards[cr])
+    prefetch(&of.debits_pending[dr])
+    prefetch(&of.debits_posted[dr])
+    prefetch(&of.credits_pending[cr])
+    prefetch(&of.credits_posted[cr])
+
+
+cdef inline int _check_open(Balances *of, Row *row) noexcept:
+    cdef uint8_t of_debit = of.guards[row.debit], of_credit = of.guards[row.credit]
+    if (of_debit | of_credit) & FROZEN and not row.flags & FORCED:
+        return DEBIT_ACCOUNT_FROZEN if of_debit & FROZEN else CREDIT_ACCOUNT_FROZEN
+    if (of_debit | of_credit) & CLOSED:
+        return DEBIT_ACCOUNT_ALREADY_CLOSED if of_debit & CLOSED else CREDIT_ACCOUNT_ALREADY_CLOSED
+    return CREATED
+
+
+cdef inline int _check_room(Balances *of, Row *row, int64 amount) noexcept:
+    cdef int32_t dr = row.debit, cr = row.credit
+    cdef wide debits = <wide>of.debits_pending[dr] + of.debits_posted[dr] + amount
+    cdef wide credits = <wide>of.credits_pending[cr] + of.credits_posted[cr] + amount
+    if debits > AMOUNT_MAX or credits > AMOUNT_MAX or <wide>row.timeout_s * NANOSECONDS + row.timestamp > AMOUNT_MAX:
+        return ASK
+    if row.flags & FORCED:
+        return CREATED
+    if of.guards[dr] & LIMITS_DEBITS and debits > <wide>of.credits_posted[dr] + of.limits[dr]:
+        return EXCEEDS_CREDITS
+    return EXCEEDS_DEBITS if of.guards[cr] & LIMITS_CREDITS and credits > of.debits_posted[cr] else CREATED
+
+
+cdef inline void _balance(Balances *of, Row *row) noexcept:
+    cdef int32_t dr = row.debit, cr = row.credit
+    cdef wide room
+    if row.flags & BALANCING_DEBIT:
+        room = <wide>of.credits_posted[dr] + of.limits[dr] - of.debits_posted[dr] - of.debits_pending[dr]
+        if room < row.amount:
+            row.amount = <int64>room if room > 0 else 0
+    if row.flags & BALANCING_CREDIT:
+        room = <wide>of.debits_posted[cr] - of.credits_posted[cr] - of.credits_pending[cr]
+        if room < row.amount:
+            row.amount = <int64>room if room > 0 else 0
+
+
+cdef int _check_post(Balances *of, Row *row, Row *hold) noexcept:
+    if hold.flags & CLOSING and row.flags & FORCED:
+        return ASK
+    cdef int result = _check_open(of, row)
+    return result if result or row.amount <= hold.amount else _check_room(of, row, row.amount - hold.amount)
+
+
+cdef int _check_adjustment(Balances *of, Row *row, Row *hold, int64 total) noexcept:
+    """Makes the row a void of the hold. total: as sent."""
+    cdef int64 captured = _captured_before(hold), rest = hold.amount if total == NO_AMOUNT else total - captured
+    if rest < 0 or hold.flags & CLOSING or <wide>row.timeout_s * NANOSECONDS + row.timestamp > AMOUNT_MAX:
+        return ASK
+    row.flags, row.amount, row.hold_total = row.flags | VOID, hold.amount, captured + rest
+    if rest > hold.amount:
+        return _check_open(of, row) or _check_room(of, row, rest - hold.amount)
+    return _check_open(of, row) if 0 < _expiry_of(hold) < _expiry_of(row) else CREATED
