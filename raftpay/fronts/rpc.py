@@ -34,6 +34,8 @@ _UNCOUNTED_BYTES_MAX: Final = 256 * 1024
 _MESSAGE_BYTES: Final = 200
 # Responses of one turn of the event loop, beyond which no more requests of their client are started.
 WRITE_BUFFER_BYTES_MAX: Final = 1024 * 1024
+# So much is encrypted and written at a time. The longest reply at once would hold up heartbeats.
+_PIECE_BYTES: Final = 2 * 1024 * 1024
 # Requests started before that may still be answered, up to this many messages of the longest size.
 UNSENT_MESSAGES_MAX: Final = 8
 # A client that sends this much at once must wait for its next turn to send more; a few clients have one in each turn of
@@ -75,7 +77,7 @@ class _Connection(asyncio.Protocol):
         # A request is being started; more may have come with it.
         self._is_beginning = False
         # Responses of this turn of the event loop, written together at its end.
-        self._responses: list[bytes] = []
+        self._responses: list[bytes | memoryview] = []
         self._responses_bytes = 0
         self._is_reading = True
         self._is_write_paused = False
@@ -240,7 +242,7 @@ class _Connection(asyncio.Protocol):
         if self._transport.is_closing():
             return
         if not self._responses:
-            if not self.in_flight and not self._is_beginning and self._is_reading:
+            if not self.in_flight and not self._is_beginning and self._is_reading and len(response) <= _PIECE_BYTES:
                 # No other response can join it, and the client can go on while others are answered.
                 self._transport.write(response)
                 return
@@ -252,14 +254,26 @@ class _Connection(asyncio.Protocol):
 
     def _flush(self) -> None:
         if self._responses:
-            responses, self._responses, self._responses_bytes = self._responses, [], 0
-            self._transport.write(responses[0] if len(responses) == 1 else b"".join(responses))
+            self._transport.write(self._take_piece())
             if self._is_write_paused:
                 self._front.patience.limit_replies()
         if self._backlog:
             self._work_off()
         else:
             self._set_reading()
+
+    def _take_piece(self) -> bytes | memoryview:
+        """What is written in this turn of the event loop. The rest follows in the next."""
+        taken, self._responses, size_bytes = self._responses, [], 0
+        for place, response in enumerate(taken if self._responses_bytes > _PIECE_BYTES else ()):
+            if len(response) > (room := _PIECE_BYTES - size_bytes):
+                whole = memoryview(response)
+                taken, self._responses = [*taken[:place], whole[:room]], [whole[room:], *taken[place + 1 :]]
+                self._loop.call_soon(self._flush)
+                break
+            size_bytes += len(response)
+        self._responses_bytes = max(0, self._responses_bytes - _PIECE_BYTES)
+        return taken[0] if len(taken) == 1 else b"".join(taken)
 
     def _set_reading(self) -> None:
         """Read exactly while there is room for another request."""

@@ -33,7 +33,8 @@ def is_metadata(pairs: Mapping[str, str] | None) -> bool:
     """Whether the pairs are within the limits."""
     return not pairs or (
         len(pairs) <= METADATA_PAIRS_MAX
-        and all(0 < len(key) <= METADATA_KEY_LENGTH_MAX for key in pairs)
-        and all(len(value) <= METADATA_VALUE_LENGTH_MAX for value in pairs.values())
+        and "" not in pairs
+        and max(map(len, pairs)) <= METADATA_KEY_LENGTH_MAX
+        and max(map(len, pairs.values())) <= METADATA_VALUE_LENGTH_MAX
         and len(_encode(pairs)) <= METADATA_BYTES_MAX
     )

@@ -467,7 +467,7 @@ class Operations:
         "The events after a cursor, `start`, `end` or `@NANOSECONDS`. Waits up to 10 s.",
     )
     packed_changes = Query(PackedAfter, PackedPage, Role.READER, "The same with transfers as columns, which is faster.")
-    trial_balance = Scan(
+    trial_balance = Query(
         Question, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."
     )
     state_digest = Query(

@@ -48,7 +48,7 @@ from raftpay.service.protection import Protection
 from raftpay.service.questions import LIGHT_ROWS_MAX
 from raftpay.service.reads import LinearizableReads
 from raftpay.service.relays import Relays
-from raftpay.service.tails import Tails, changes_after
+from raftpay.service.tails import Tails, changes_after, sendable
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
 # Decoding a whole message of tiny values would block the loop.
@@ -268,7 +268,8 @@ def _read_of(asked: Request) -> Read:
 
 
 def _changes(ledger: Ledger, at: Setting, asked: operations.ChangesAfter) -> Slices[ChangePage]:
-    return changes_after(ledger, asked, at.epoch, at.founding_id, at.prefix)
+    page = yield from changes_after(ledger, asked, at.epoch, at.founding_id, at.prefix)
+    return (yield from sendable(page))
 
 
 def _digest(ledger: Ledger, at: Setting, _: object) -> Slices[operations.StateDigest]:

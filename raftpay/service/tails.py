@@ -15,13 +15,17 @@ from raftpay.config import LimitsConfig
 from raftpay.errors import CursorLost, NotCommitted, Rejected
 from raftpay.ledger import TIME_MAX, ChangePage, Ledger
 from raftpay.ledger.cursors import Lineages, Position, try_position
+from raftpay.ledger.packed import PackedPage
 from raftpay.ledger.slices import Slices
 from raftpay.operations import ChangesAfter, PackedAfter
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call
 from raftpay.service.shares import Shares
+from raftpay.wire.rpc import encode_in_slices
 
+# Only a long chain makes a page so large that encoding it would hold up heartbeats.
+_ITEMS_AT_ONCE: Final = 1000
 _SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
 
 
@@ -78,6 +82,15 @@ def changes_after(
         f"after: {after!r} belongs to another ledger, or to this one before it was restored, so events that you have "
         "read may be gone. Read again from the start, or from a time before the loss, and compare with what you have"
     )
+
+
+def sendable(page: ChangePage) -> Slices[ChangePage]:
+    """The same page for the wire, with its long lists already encoded."""
+    if len(page.items) > _ITEMS_AT_ONCE:
+        page = replace(page, items=(yield from encode_in_slices(page.items, 64)))
+    if isinstance(page, PackedPage) and sum(len(part.id) for part in page.columns) > _ITEMS_AT_ONCE:
+        page = replace(page, columns=(yield from encode_in_slices(page.columns, 1)))
+    return page
 
 
 class Tails:

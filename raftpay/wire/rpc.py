@@ -12,7 +12,7 @@ Rules: 1. Any bytes give messages or ProtocolError, and memory stays proportiona
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from typing import Annotated, Final, TypeVar
 
 import msgpack  # type: ignore[import-untyped]  # ships no types; skip, feed, tell and OutOfData are used
@@ -213,6 +213,16 @@ def encode_request(message_id: int, method: str, params: Params) -> bytes:
 def encode_response(message_id: int, result: object) -> bytes:
     """Return the bytes of a successful response."""
     return _ENCODER.encode((1, message_id, None, result))
+
+
+def encode_in_slices(items: Sequence[object], count: int) -> Generator[None, None, Raw]:
+    """Return an array, encoded for a response. It yields after each `count` items."""
+    data = bytearray(b"\xdd" + len(items).to_bytes(4))
+    for place, item in enumerate(items, 1):
+        data += _ENCODER.encode(item)
+        if not place % count:
+            yield
+    return Raw(data)
 
 
 def encode_error(message_id: int, code: str, message: str, *, leader: str | None = None) -> bytes:

@@ -155,3 +155,18 @@ def test_a_token_for_some_accounts_searches_only_those_and_is_named_in_what_it_m
                 await shop.query_transfers(TransferQuery())
 
     run_scenario(scenario)
+
+
+def test_replies_that_are_encoded_and_written_in_pieces_arrive_whole(run_cluster, monkeypatch):
+    async def scenario():
+        async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+            await client.create_transfers([Transfer(f"t{n}", "a", "b", n, metadata={"é": "x"}) for n in range(100)])
+            whole = await client.changes_page()
+            monkeypatch.setattr("raftpay.service.tails._ITEMS_AT_ONCE", 1)
+            monkeypatch.setattr("raftpay.fronts.rpc._PIECE_BYTES", 701)
+
+            assert await asyncio.gather(*(client.changes_page() for _ in range(5))) == [whole] * 5
+            assert len(whole.items) == 102
+
+    run_scenario(scenario)
