@@ -225,4 +225,4 @@ def _joined_numbers(parts: Sequence["array[int]"]) -> "array[int]":
 def _has_values(cells: "array[int] | list[str]") -> bool:
     if isinstance(cells, array):
         return cells.tobytes() != bytes(cells.itemsize * len(cells))
-    return bool(cells.utf8()) if native.IS_COMPILED and isinstance(cells, native.Texts) else any(cells)
+    return any(cells.ends()[-1:]) if native.IS_COMPILED and isinstance(cells, native.Texts) else any(cells)

@@ -139,7 +139,7 @@ def complaint_about(operation: Operation[Any, Any], uses: Uses, request: Any, pr
         return f"{operation.name} concerns all accounts"
     if isinstance(request, CheckedRequest):
         request = _batch_of(request.encoded)
-    foreign = next((name for name in uses(request) if not is_theirs(name, prefix)), None)
+    foreign = next((name for name in dict.fromkeys(uses(request)) if not is_theirs(name, prefix)), None)
     if foreign is not None:
         used = f"uses {foreign!r}" if foreign else "does not name the account that it uses"
         return f"{operation.name} {used}"
