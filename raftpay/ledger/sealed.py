@@ -63,6 +63,9 @@ class RowQuery(Struct, frozen=True):
     with_balances: whether AccountRow.balances are needed; if not, they may be anything.
 
     metadata: a key and its value, which the row must have. Not set in queries about one account.
+    names: the ids and currencies of all accounts, if the rows of one account go into a reply unseen. Any of them may
+        then come as a `Raw`: its TransferRecord, or with_balances its BalanceRecord, in MessagePack. Of consecutive
+        ones, the first has the bytes of all, and the others have none.
 
     Expiries and notes never match.
     """
@@ -79,6 +82,7 @@ class RowQuery(Struct, frozen=True):
     time_to: int = TIME_MAX
     with_balances: bool = False
     metadata: tuple[str, str] | None = None
+    names: tuple[list[str], list[str]] | None = None
 
     @property
     def is_keyed(self) -> bool:
@@ -204,9 +208,7 @@ class SealedHistory(Protocol):
         """
 
     def last_account_row(self, account: int, *, last: int, time: int) -> Slices[AccountRow | None]:
-        """The account's last row before row `last` and at or before `time`, expiries included. Scans a few segments per
-        slice, because the account may have been idle through all of history.
-        """
+        """The account's last row before row `last` and at or before `time`, expiries included."""
 
 
 class SegmentAccounts(Struct, frozen=True):

@@ -1,6 +1,7 @@
 """The compiled part of raftpay, if it has been built. The ledger and the archive use it.
 
 applying.pyx: the path of transfers, from the log to the columns of the ledger. sealing.pyx: from there to files.
+paging.pyx: from files to the pages of an account.
 
 Without them the Python code does the same, several times slower. RAFTPAY_PURE=1 in the environment switches them off.
 """
@@ -23,9 +24,10 @@ def is_current(name: str, crc: int) -> bool:
 IS_COMPILED = False
 if not os.environ.get("RAFTPAY_PURE"):
     try:
-        from raftpay.native import applying, sealing
+        from raftpay.native import applying, paging, sealing
         from raftpay.native.applying import IdRows, Names, Texts
     except ImportError:
         pass  # not built, because no compiler was there, or not for this machine
     else:
-        IS_COMPILED = is_current("applying", applying.SOURCE_CRC) and is_current("sealing", sealing.SOURCE_CRC)
+        _CRCS = {"applying": applying.SOURCE_CRC, "paging": paging.SOURCE_CRC, "sealing": sealing.SOURCE_CRC}
+        IS_COMPILED = all(map(is_current, _CRCS, _CRCS.values()))

@@ -160,7 +160,7 @@ class Replica:
         self.machine.on_loaded = self.sealing.tend_index
         self.jobs = Jobs(self._parts.steps(loop))
         self.machine.on_job = lambda job: self.jobs.run(job, raft.pause_applying())
-        self.archive.index.on_damaged = self._index_damaged
+        self.archive.index.on_damaged = self.archive.by_account.on_damaged = self._index_damaged
         assert raft.snapshots is not None
         self.sealing.on_dropped = raft.snapshots.note_shrunk
 

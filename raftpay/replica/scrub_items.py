@@ -102,7 +102,7 @@ def items_of(parts: Parts, segments: range | None = None) -> Iterator[Item]:
     for number in segments:
         yield from [SealedItem(parts, file) for file in archive.sealed.headers[number].files]
         yield from [DerivedItem(parts, name) for name in archive.derived_of(number)]
-    yield from [DerivedItem(parts, run.name) for run in archive.index.runs]
+    yield from [DerivedItem(parts, run.name) for index in archive.indexes for run in index.runs]
 
 
 def items_named(parts: Parts, name: str) -> list[Item]:
@@ -292,8 +292,9 @@ class DerivedItem:
     async def mend(self, error: StorageError) -> Later | None:
         archive, background = self.parts.archive, self.parts.background
         problem = await background.finish(archive.make_again(self.name))
-        while problem is None and self.name in archive.index.damaged:
-            if not archive.index.has_work:
+        index = archive.index_of(self.name)
+        while problem is None and self.name in index.damaged:
+            if not index.has_work:
                 return Later("it could not be rebuilt; see the log")
-            problem = await background.finish(archive.index.work())
+            problem = await background.finish(index.work())
         return None if problem is None else Later(f"it could not be rebuilt: {problem}")

@@ -106,10 +106,11 @@ class Sealing:
         self.tend_index()
 
     def tend_index(self) -> None:
-        """Merge and repair the index while it needs that. Other background work takes turns with its pieces."""
-        if not self._is_tending and self._archive.index.has_work:
-            self._is_tending = True
-            self._background.run(self._archive.index.work(), self._tended)
+        """Build, merge and repair the indexes while they need that. Other background work takes turns with this."""
+        for index in self._archive.indexes:
+            if not self._is_tending and index.has_work:
+                self._is_tending = True
+                self._background.run(index.work(), self._tended)
 
     def _tended(self, error: StorageError | None) -> None:
         self._is_tending = False

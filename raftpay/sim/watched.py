@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftpay.archive.archive import Archive
+from raftpay.archive.index.accounts import AccountRuns
 from raftpay.archive.index.index import Index
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.raft.applying import Done
@@ -63,11 +64,18 @@ class _EagerIndex(Index):
     unmerged = 1
 
 
+class _EagerAccountRuns(AccountRuns):
+    width = fan_in = 2
+
+
 class WatchedArchive(Archive):
     """Announces what it starts. A run seals some ten segments, and has lists of their files as well."""
 
     list_segments = 3
     index_type = _EagerIndex
+    by_account_type = _EagerAccountRuns
+    # A seed must cause the same reads with and without compiled code.
+    is_compiled = False
 
     on_act: Begins
 

@@ -15,6 +15,8 @@ _OWN_FILES: Final = 192
 # With TLS there are three kinds of unidentified callers: in a handshake at either port, and before their login.
 _CALLER_KINDS: Final = 3
 _CALLER_SHARE: Final = 16
+# Lookup files beyond those 64. Each takes about 10 kB of memory.
+_SPARE_FILES_MAX: Final = 960
 # macOS reports no hard limit but refuses a soft one above kern.maxfilesperproc. The last is its OPEN_MAX.
 _FALLBACKS: Final = (65_536, 24_576, 10_240)
 
@@ -43,6 +45,12 @@ def clients_max(files_max: int, *, has_tls: bool) -> int:
         )
     callers = _CALLER_KINDS * callers_max(files_max // _CALLER_SHARE) if has_tls else 0
     return files_max - _OWN_FILES - callers
+
+
+def spare_files(connections_max: int) -> int:
+    """How many more lookup files may stay open: up to half of what so many clients leave."""
+    files_max = max(FILES_MIN, _number(resource.getrlimit(resource.RLIMIT_NOFILE)[0]))
+    return max(0, min(_SPARE_FILES_MAX, (clients_max(files_max, has_tls=True) - connections_max) // 2))
 
 
 def _number(limit: int) -> int:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.history import SealedFiles
+from raftpay.archive.index.accounts import AccountRuns
 from raftpay.archive.index.index import Index
 from raftpay.archive.index.keys import Hasher
 from raftpay.archive.index.pages import CONTENT_BYTES
@@ -31,11 +32,16 @@ class EagerIndex(Index):
     unmerged = 0
 
 
+class EagerAccountRuns(AccountRuns):
+    width = fan_in = 2
+
+
 class EagerArchive(Archive):
     """Merges and lists within a few segments."""
 
     list_segments = 3
     index_type = EagerIndex
+    by_account_type = EagerAccountRuns
 
 
 class SideBySide:
@@ -145,6 +151,7 @@ def test_so_it_is_from_real_files_which_compiled_code_reads(tmp_path, monkeypatc
             assert at_once(pair.files.targeting([row], end=end)) == at_once(pair.plain.targeting([row], end=end))
         for _ in range(10):
             check_rows(pair)
+            check_accounts(pair)
 
 
 def test_a_rows_texts_are_read_with_its_numbers_however_few_rows_have_any():

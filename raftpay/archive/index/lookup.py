@@ -106,7 +106,7 @@ def encode_lookup(segment: SegmentColumns, manifest: Manifest, files: list[State
     if segment.version >= CALLERS_VERSION:
         parts["failed_callers"], parts["failed_caller_ends"] = _pack_texts(segment.failed.texts["caller"])
         parts["refusals"] = np.column_stack([segment.failed.numbers[name] for name in ("result", "place")]).tobytes()
-    parts |= _pack_moves(_without_notes(segment.moves, transfers.numbers["flags"]))
+    parts |= _pack_moves(without_notes(segment.moves, transfers.numbers["flags"]))
     if segment.version >= CALLERS_VERSION and len(transfers) < _SHORT_ENTRIES_ROWS:
         parts["short_entries"] = np.frombuffer(parts.pop("entries"), np.uint8).reshape(-1, 4)[:, :3].tobytes()
     sections: dict[str, Section] = {}
@@ -193,7 +193,7 @@ def _numbered(texts: Sequence[str]) -> tuple[list[str], bytes]:
     return list(known), np.array(numbers, np.min_scalar_type(len(known) - 1).newbyteorder("<")).tobytes()
 
 
-def _without_notes(moves: Moves, flags: Numbers) -> Moves:
+def without_notes(moves: Moves, flags: Numbers) -> Moves:
     """Notes are in no account's history."""
     is_note = flags == NOTE
     if not is_note.any():

@@ -7,17 +7,20 @@ identified here by their place in the segment, from 0.
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import Any, Final
 
 import numpy as np
+from msgspec.structs import astuple
 from numpy.typing import NDArray
 
-from raftpay.archive.columns import CALLERS_VERSION, TRANSFERS, Ints, tables_of
+from raftpay import native
+from raftpay.archive.columns import BALANCES, CALLERS_VERSION, TRANSFERS, Ints, Numbers, tables_of
 from raftpay.archive.index.lookup import HEAD_STRIDE, UUID_BYTES, Field, read_header
 from raftpay.archive.index.pages import PagedFile
 from raftpay.archive.index.reading import Reading
 from raftpay.ledger.receipts import NO_REFUSAL, Refusal
-from raftpay.ledger.row import COLUMNS, Column
+from raftpay.ledger.row import COLUMNS, TEXT, Column
 from raftpay.ledger.transfers import EXPIRY, NO_LINK, NOTE
 from raftpay.storage.disk import DiskFile
 
@@ -72,6 +75,22 @@ class Lookup:
 
     def __len__(self) -> int:
         return self.header.manifest.rows.count
+
+    @cached_property
+    def compiled(self) -> "native.paging.File":
+        """The same file for compiled code."""
+
+        def place(name: str) -> tuple[int, int]:
+            found = self.header.sections.get(name)
+            return (0, 0) if found is None else (self._start + found.start, found.size)
+
+        columns = [
+            place(one.plural) + place(f"{one.name}_ends") if one.type == TEXT else astuple(self._fields[one.name])
+            for one in COLUMNS
+        ]
+        columns += [astuple(self._fields[name]) for name in BALANCES]
+        others = ("rows", "accounts", "account_heads", "entry_starts", "entries", "short_entries", "caller_numbers")
+        return native.paging.File(self._pages, self.header, columns, [*map(place, others)])
 
     def read_ahead(self, places: Sequence[int]) -> None:
         """Prepares reading all columns of these rows."""
@@ -268,6 +287,14 @@ class Lookup:
 
     # ---- accounts
 
+    def moved(self) -> Numbers:
+        """The accounts that have entries."""
+        accounts, starts = (
+            np.frombuffer(self._read(name, 0, self.header.sections[name].size), "<u4")
+            for name in ("accounts", "entry_starts")
+        )
+        return accounts.compress(starts[:-1] < starts[1:])
+
     def entries(self, account: int) -> range:
         """The account's range among all entries of the segment; empty if no row moved it."""
         if self._heads is None:
@@ -305,6 +332,8 @@ class Lookup:
         ]
 
     def close(self) -> None:
+        if "compiled" in vars(self):
+            self.compiled.descriptor = -1
         self._pages.close()
 
     def _read(self, section: str, offset: int, size: int) -> bytes:

@@ -170,6 +170,10 @@ class PagedFile:
                 self.first_crc = _CRC.unpack_from(view, CONTENT_BYTES)[0]
         return parts[0].tobytes() if count == 1 else b"".join(parts)
 
+    def damage(self) -> PageDamagedError:
+        """For pages that have the right crcs, and contradict each other."""
+        return PageDamagedError(self._file.name, 0)
+
     def close(self) -> None:
         self.descriptor = None
         self._file.close()

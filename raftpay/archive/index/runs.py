@@ -224,6 +224,17 @@ class Run:
                 at += among.step
             place = number * PAGE_ENTRIES + at
 
+    def entries(self, keys: range) -> Iterator[tuple[int, int]]:
+        """Those whose fingerprints are among these, in their order: ascending or descending."""
+        place = self._place_of(keys.start + (keys.step < 0), 0) - (keys.step < 0)
+        while 0 <= place < self.head.count:
+            number, at = divmod(place, PAGE_ENTRIES)
+            prints, offsets = self._page(0, number)
+            if prints[at] not in keys:
+                return
+            yield prints[at], offsets[at]
+            place += keys.step
+
     def _place_of(self, fingerprint: int, offset: int, *, lowest: int = 0) -> int:
         """How many entries are less than this one. lowest: 1 for the number of the page where it would be."""
         place = 0

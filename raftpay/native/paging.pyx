@@ -1,0 +1,239 @@
+# cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, auto_pickle=False
+"""The rows of an account, from lookup files into a reply. archive/paging.py is the specification.
+
+A row becomes an object only if the query asks for objects, or if Python must make its record: a hold, whose status
+changes; metadata with an escaped character; a value in a column that this module does not know.
+"""
+
+cimport cython
+from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.unicode cimport PyUnicode_AsUTF8AndSize
+from libc.stdint cimport INT64_MAX, uint8_t, uint32_t
+from libc.string cimport memcpy
+
+cdef object Raw
+from msgspec import Raw
+
+ctypedef long long int64
+ctypedef unsigned long long uint64
+
+cdef extern from *:
+    const uint32_t RAFTPAY_SOURCE
+
+# The columns of ledger/row.py, whose order never changes.
+cdef enum:
+    ID, DEBIT, CREDIT, AMOUNT, TIMESTAMP, CODE, FLAGS, REFERENCE, LINK, TARGET_ID, TARGET_AMOUNT, TIMEOUT_S
+    CALLER, METADATA, TRANSACTION_ID, LATER
+
+# Flags of a row (ledger/transfers.py).
+cdef enum:
+    PENDING = 2
+    NOTE = 1 << 14
+    EXPIRY = 1 << 15
+    TARGETED = 4 | 8 | 512 | EXPIRY
+
+# The crc32 of this file as it was compiled (hatch_build.py).
+SOURCE_CRC = RAFTPAY_SOURCE
+
+cdef object NOTHING = Raw(b"")
+cdef const char *DIGITS = b"0123456789abcdef"
+
+include "paging_files.pxi"
+include "paging_output.pxi"
+
+
+@cython.final
+cdef class Pager:
+    """As archive.paging.Pager. One piece of work uses it at a time.
+
+    _file, _place, _cells: of the current row. _text: the one that was read last. _reply: _encoded rows, in no list yet.
+    """
+
+    cdef object _lookup, _segment_of_row, _Movement, _AccountRow, _AccountRows
+    cdef list _transfer_form, _balance_form
+    cdef Cache _cache
+    cdef File _file
+    cdef int64 _place, _encoded
+    cdef int64[CELLS_MAX] _cells
+    cdef Output _text, _reply
+
+    def __cinit__(self, lookup, segment_of_row, types, forms):
+        self._lookup, self._segment_of_row = lookup, segment_of_row
+        self._Movement, self._AccountRow, self._AccountRows = types
+        self._transfer_form, self._balance_form = forms
+        self._cache, self._text, self._reply = Cache(), Output(), Output()
+
+    def rows(self, int64 account, query, int64 looked_at_max, numbers):
+        cdef int64 first = query.first, last = query.last, limit = query.limit, looked_at = 0, at, entry
+        # A caller may send any numbers for these.
+        cdef bint is_timed = query.time_from > 0 or query.time_to < INT64_MAX
+        cdef int64 code = -1 if query.code is None else query.code if 0 <= query.code <= 0xFFFF else -2
+        cdef bint newest_first = query.newest_first, with_balances = query.with_balances
+        cdef int side = DEBIT if query.direction == "debit" else CREDIT if query.direction else 0
+        cdef const int64 *cells = self._cells
+        cdef tuple names = query.names
+        cdef list rows = []
+        cdef Span entries
+        self._reply.size = self._encoded = 0
+        for number in numbers:
+            self._file = self._open(number)
+            entries = self._cache.entries(self._file, account, first, last)
+            for at in range(entries.end - entries.first):
+                entry = entries.end - 1 - at if newest_first else entries.first + at
+                if len(rows) + self._encoded == limit or looked_at == looked_at_max:
+                    next_row = self._file.first + self._cache.place(self._file, entry)
+                    return self._AccountRows(self._flushed(rows), looked_at, next_row)
+                looked_at += 1
+                self._go_to(account, entry)
+                if cells[FLAGS] & (EXPIRY | NOTE) or code not in (-1, cells[CODE]) or (side and cells[side] != account):
+                    continue
+                if (is_timed or cells[TIMESTAMP] < 0) and not query.time_from <= cells[TIMESTAMP] <= query.time_to:
+                    continue
+                if names is None or not self._try_encode(names, with_balances):
+                    self._flushed(rows).append(self._row())
+        return self._AccountRows(self._flushed(rows), looked_at, None)
+
+    def last_row(self, int64 account, int64 last, int64 time, numbers):
+        cdef Span entries
+        cdef int64 entry, found
+        for number in numbers:
+            self._file = self._open(number)
+            entries, found = self._cache.entries(self._file, account, 0, last), -1
+            # The last one comes first, because in all segments but one it is the answer.
+            entry = entries.end - 1
+            while entries.first < entries.end:
+                self._go_to(account, entry)
+                if self._cells[TIMESTAMP] <= time:
+                    found, entries.first = entry, entry + 1
+                else:
+                    entries.end = entry
+                entry = (entries.first + entries.end) // 2 if self._file.is_ascending else entries.end - 1
+            if found >= 0:
+                self._go_to(account, found)
+                return self._row()
+        return None
+
+    cdef File _open(self, number):
+        return <File?>self._lookup(number).compiled
+
+    cdef int _go_to(self, int64 account, int64 entry) except -1:
+        """The account's own balances come right after the columns."""
+        cdef int64 *balances = self._cells + self._file.columns
+        self._place = self._cache.place(self._file, entry)
+        self._cache.cells(self._file, self._place, self._cells)
+        if self._cells[DEBIT] != account:
+            self._file.check(self._cells[CREDIT] == account)
+            memcpy(balances, balances + 4, 4 * sizeof(int64))
+        return 0
+
+    cdef object _row(self):
+        cdef list fields = [self._file.first + self._place]
+        cdef const int64 *after = self._cells + self._file.columns
+        cdef int column
+        for column in range(self._file.columns):
+            if self._file.column[column].is_text:
+                self._read_text(column)
+                fields.append(self._text.start()[: self._text.size].decode("utf-8"))
+            else:
+                fields.append(self._cells[column])
+        return self._AccountRow(self._Movement(*fields), (after[0], after[1], after[2], after[3]))
+
+    # ---- texts
+
+    cdef int _read_text(self, int column) except -1:
+        cdef File file = self._file
+        cdef int64 link = self._cells[LINK]
+        self._text.size = 0
+        if column == CALLER:
+            self._add_caller(file)
+        elif column == TARGET_ID:
+            if self._cells[FLAGS] & TARGETED:
+                if link < file.first:
+                    file = self._open(self._segment_of_row(link))
+                self._file.check(file.first <= link < file.first + file.count)
+                self._add_text(file, ID, link - file.first)
+        elif column != ID or self._cells[FLAGS] != EXPIRY:
+            self._add_text(file, column, self._place)
+        return 0
+
+    cdef int _add_text(self, File file, int column, int64 place) except -1:
+        if column == ID and file.has_uuids:
+            return self._add_uuid(file, place)
+        cdef Span span = self._cache.text(file, column, place)
+        cdef int64 size = span.end - span.first
+        file.check(0 <= size <= PIECE_BYTES_MAX)
+        return self._cache.copy(file, file.column[column].texts, span.first, size, self._text.grow(size))
+
+    cdef int _add_uuid(self, File file, int64 place) except -1:
+        cdef uint8_t[16] packed
+        cdef int at
+        self._cache.copy(file, file.column[<int>ID].texts, 16 * place, 16, packed)
+        cdef char *to = self._text.grow(36)
+        for at in range(16):
+            if at in (4, 6, 8, 10):
+                to[0] = b"-"
+                to += 1
+            to[0], to[1] = DIGITS[packed[at] >> 4], DIGITS[packed[at] & 15]
+            to += 2
+        return 0
+
+    cdef int _add_caller(self, File file) except -1:
+        cdef int64 number = self._cache.number(file, file.caller_numbers, self._place, file.caller_numbers.size // file.count)
+        cdef bytes name = file.callers.get(number)
+        if name is None:
+            name = self._cache.piece(file, file.column[<int>CALLER].texts, self._cache.text(file, CALLER, number))
+            file.callers[number] = name
+        return self._text.put(name, len(name))
+
+    # ---- the reply
+
+    cdef list _flushed(self, list rows):
+        """With the encoded rows, as RowQuery.names says."""
+        if self._encoded:
+            rows.append(Raw(self._reply.start()[: self._reply.size]))
+            rows += [NOTHING] * (self._encoded - 1)
+        self._reply.size = self._encoded = 0
+        return rows
+
+    cdef bint _is_ordinary(self) except -1:
+        cdef int column
+        cdef Span span
+        for column in range(LATER, self._file.columns):
+            span = self._cache.text(self._file, column, self._place)
+            if self._cells[column] or span.first != span.end:
+                return False
+        return not self._cells[FLAGS] & PENDING
+
+    cdef bint _try_encode(self, tuple names, bint with_balances) except -1:
+        cdef Py_ssize_t start = self._reply.size
+        cdef int cell
+        if not with_balances and not self._is_ordinary():
+            return False
+        for part in self._balance_form if with_balances else self._transfer_form:
+            if type(part) is bytes:
+                self._reply.put(<bytes>part, len(<bytes>part))
+                continue
+            cell = part
+            if cell == DEBIT or cell == CREDIT:
+                self._put_name(names[0], self._cells[cell])
+            elif cell == self._file.columns + 4:
+                self._put_name(names[1], self._cells[DEBIT])
+            elif not self._file.column[cell].is_text:
+                self._reply.number(self._cells[cell])
+            else:
+                self._read_text(cell)
+                if cell != METADATA:
+                    self._reply.text(self._text.start(), self._text.size)
+                elif not self._reply.try_pairs(self._text.start(), self._text.size):
+                    self._reply.size = start
+                    return False
+        self._encoded += 1
+        return True
+
+    cdef int _put_name(self, list names, int64 account) except -1:
+        cdef Py_ssize_t size
+        self._file.check(0 <= account < len(names))
+        name = names[account]
+        cdef const char *data = PyUnicode_AsUTF8AndSize(name, &size)
+        return self._reply.text(data, size)
