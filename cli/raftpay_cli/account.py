@@ -23,6 +23,7 @@ from raftpay_cli.metadata import TO_SEARCH, metadata_option, words_of
 from raftpay_cli.output import emit, facts, moment, say, table, word
 from raftpay_cli.pay import load
 from raftpay_cli.settings import Settings
+from raftpay_cli.transaction import close
 
 LIST_LIMIT: Final = 100
 _OWN_UNIT: Final = (
@@ -33,10 +34,11 @@ _FLAGS: Final = {"no_overdraft": "debits_must_not_exceed_credits", "no_surplus":
 
 @click.group(cls=Group)
 def account() -> None:
-    """Open accounts, look at them, freeze them, change their overdraft limit or metadata."""
+    """Open accounts, look at them, freeze or close them, change their overdraft limit or metadata."""
 
 
 account.add_command(load)
+account.add_command(close)
 
 
 @account.command()
@@ -137,8 +139,9 @@ def unfreeze(settings: Settings, account_id: str) -> int:
 @click.argument("account_id", metavar="ID")
 @click.argument("amount")
 @click.option("--minor", is_flag=True, help=MINOR_HELP)
+@click.option("--force", is_flag=True, help="Even below what it has drawn. New debits are then declined.")
 @pass_settings
-def limit(settings: Settings, account_id: str, amount: str, minor: bool) -> int:
+def limit(settings: Settings, account_id: str, amount: str, minor: bool, force: bool) -> int:
     """Set how far below zero the account ID may go, such as 500.00."""
     with open_client(settings, follows_switch=True) as client:
         record = client.lookup_accounts([account_id])[0]
@@ -146,7 +149,8 @@ def limit(settings: Settings, account_id: str, amount: str, minor: bool) -> int:
         return not_found("account", account_id, settings)
     limit_minor = parse_for(account_id, record.currency, amount, is_minor=minor)
     done = f"allowed to go {show(limit_minor, record.currency)} below zero"
-    return _operate(settings, OperatorAction.SET_OVERDRAFT_LIMIT, account_id, overdraft_limit=limit_minor, done=done)
+    action = OperatorAction.FORCE_OVERDRAFT_LIMIT if force else OperatorAction.SET_OVERDRAFT_LIMIT
+    return _operate(settings, action, account_id, overdraft_limit=limit_minor, done=done)
 
 
 @account.command()

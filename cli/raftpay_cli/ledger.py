@@ -81,8 +81,13 @@ def record_value(record: Record) -> dict[str, Any]:  # Any: what json carries
     if isinstance(record, TransactionRecord):
         conditions = [msgspec.structs.asdict(condition) for condition in record.conditions]
         return {**msgspec.to_builtins(record), "legs": [*map(record_value, record.legs)], "conditions": conditions}
-    kind = AccountFlag if isinstance(record, AccountRecord) else TransferFlag
-    return {**msgspec.structs.asdict(record), "flags": names_of(kind, record.flags)}
+    if isinstance(record, AccountRecord):
+        return {**msgspec.structs.asdict(record), "flags": names_of(AccountFlag, record.flags)}
+    written = {
+        "flags": names_of(TransferFlag, record.flags),
+        "value_date": record.value_date and str(record.value_date),
+    }
+    return {**msgspec.structs.asdict(record), **written, "hold_id": record.hold_id}
 
 
 def result_value(event_id: str, result: Result, timestamp: int) -> dict[str, Any]:  # Any: what json carries

@@ -27,9 +27,10 @@ from raftpay_cli.streams import printable, problem_with, reason, secure
 # The help line is written here because a module is imported only when its command is called, so that help is fast.
 SECTIONS: Final = {
     "Payments": {
-        "account": "Create, show, freeze and limit accounts.",
+        "account": "Create, show, freeze, limit and close accounts.",
         "transfer": "Move money; hold, post, void, reverse or show a transfer.",
         "transaction": "Make several transfers under one id, all or none.",
+        "holds": "List the open holds.",
         "pay": "Pay a CSV file, workbook or ISO 20022 message, once.",
         "unit": "Record the decimals of your own units.",
         "history": "Show an account's transfers and the balance after each.",

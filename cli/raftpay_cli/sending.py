@@ -3,9 +3,11 @@
 import contextlib
 import sys
 from collections.abc import Callable, Iterator
+from datetime import date
 from typing import TypeVar
 
 import click
+import msgspec
 
 from raftpay.errors import BooksRestored, ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.payments.register import AFTER_LOSS, is_restored
@@ -26,6 +28,19 @@ def id_option(noun: str) -> Callable[[_Function], _Function]:
 
     help_text = f"The {noun}'s id; generated if not given. Give it to try again."
     return click.option("--id", "given_id", callback=check, help=help_text)
+
+
+def _day(_: click.Context, __: click.Parameter, text: str | None) -> date | None:
+    try:
+        return None if text is None else msgspec.convert(text, date)
+    except ValueError as error:
+        raise click.BadParameter(f"found {text!r}, expected a day such as 2026-01-31") from error
+
+
+value_date_option = click.option(
+    "--value-date", metavar="DATE", callback=_day, help="The day on which it counts, if not today: 2026-01-31."
+)
+forced_option = click.option("--forced", is_flag=True, help="No limit or freeze declines it. Needs the right `force`.")
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ import msgspec
 from raftpay.client import Client
 from raftpay.client.cursor_file import save_cursor, saved_cursor
 from raftpay.errors import CursorLost, NotCommitted
-from raftpay.ledger import Change, ChangePage, Loss
+from raftpay.ledger import Change, ChangePage, Loss, TransferFlag, TransferRecord
 from raftpay.ledger.cursors import lineage_of, try_position
 from raftpay_cli.amounts import show
 from raftpay_cli.command import Command, pass_settings
@@ -167,7 +167,8 @@ def _line(change: Change) -> str:
 def _about(change: Change) -> list[str]:
     if (one := change.transfer) is not None:
         moved = f"{one.debit_account} -> {one.credit_account}  {show(one.amount, one.currency)}"
-        return [one.id, moved, one.target_id and f"of {one.target_id}", one.reference, words_of(one.metadata)]
+        target = one.target_id and f"of {one.target_id}"
+        return [one.id, moved, target, *_remarks(one), one.reference, words_of(one.metadata)]
     if (whole := change.transaction) is not None:
         return [
             whole.id,
@@ -179,3 +180,14 @@ def _about(change: Change) -> list[str]:
         return [opened.id, opened.currency, opened.reference, words_of(opened.metadata)]
     limit = "" if change.overdraft_limit is None else show(change.overdraft_limit, change.currency)
     return [change.account_id, limit, words_of(change.metadata or {}), change.act]
+
+
+def _remarks(one: TransferRecord) -> Iterator[str]:
+    if one.flags & TransferFlag.FORCED.value:
+        yield "forced"
+    if one.flags & TransferFlag.ADJUST.value:
+        yield f"adjusted to {show(one.hold_total, one.currency)}"
+    if one.is_successor:
+        yield f"the rest of {one.hold_id}"
+    if one.value_date:
+        yield f"value date {one.value_date}"

@@ -10,19 +10,21 @@ import msgspec
 from rich.table import Table
 
 from raftpay.app.json_lines import Event, event_in
-from raftpay.app.sending import send
+from raftpay.app.requests import Ending, transfer_of
+from raftpay.app.sending import send, transact
 from raftpay.app.views import names_of
 from raftpay.client import Client, TransactionOutcome, new_id
+from raftpay.client.endings import closing_legs
 from raftpay.errors import ClientError, ConfigError, Rejected
 from raftpay.ledger import Account, Condition, Transaction, TransactionRecord, Transfer
 from raftpay.ledger.types import TransferFlag
 from raftpay_cli.amounts import MINOR_HELP, decimals, parse_for, show
-from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.command import Command, Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, outcome_value, record_value, tell_outcome
 from raftpay_cli.metadata import metadata_option, words_of
-from raftpay_cli.output import emit, facts, moment, say, table
-from raftpay_cli.sending import doubted, id_option, sending
+from raftpay_cli.output import emit, facts, is_wanted, moment, say, table
+from raftpay_cli.sending import doubted, forced_option, id_option, sending, value_date_option
 from raftpay_cli.settings import Settings
 
 _Bounds = tuple[tuple[str, str], ...]
@@ -30,7 +32,7 @@ _Bounds = tuple[tuple[str, str], ...]
 
 @click.group(cls=Group)
 def transaction() -> None:
-    """Make several transfers under one id, all or none; show or reverse them as a whole."""
+    """Make several transfers under one id, all or none; show, post, void or reverse them as a whole."""
 
 
 @transaction.command()
@@ -45,18 +47,29 @@ def transaction() -> None:
 @click.option("--reference", default="", help="Free text for each leg, up to 140 characters.")
 @metadata_option()
 @click.option("--minor", is_flag=True, help=MINOR_HELP)
+@click.option("--pending", is_flag=True, help="Only reserve the amounts; post or void the transaction later.")
+@click.option(
+    "--timeout",
+    "timeout_s",
+    type=click.IntRange(0),
+    default=0,
+    metavar="SECONDS",
+    help="With --pending: expires after this many seconds; 0 means never.",
+)
+@forced_option
+@value_date_option
 @pass_settings
 def create(
     settings: Settings,
+    /,
     legs: tuple[tuple[str, str, str], ...],
     given_id: str | None,
     lows: _Bounds,
     highs: _Bounds,
     with_holds: bool,
-    code: int,
-    reference: str,
     metadata: dict[str, str],
     minor: bool,
+    **of_legs: Any,  # Any: what click hands over
 ) -> int:
     """Make a transaction: all its legs, in order, or none.
 
@@ -64,7 +77,7 @@ def create(
     raftpay transaction create --id order-17 --leg ann shop 9.50 --leg ann fees 0.50 --min ann 10.00
 
     Each AMOUNT is in the currency of its accounts, as for `raftpay transfer`. If an answer was lost, repeat the command
-    with the same --id: it takes effect once. For legs that hold, post or reverse, use `raftpay transaction load`.
+    with the same --id: it takes effect once. For legs of different kinds, use `raftpay transaction load`.
     """
     with open_client(settings, follows_switch=True) as client:
         with doubted(given_id):
@@ -81,9 +94,13 @@ def create(
         def bound(account_id: str, text: str) -> int:
             return -read(account_id, text[1:]) if text.startswith("-") else 0 if text == "0" else read(account_id, text)
 
+        def leg(debit: str, credit: str, text: str) -> Transfer:
+            own = {"debit_account": debit, "credit_account": credit, "amount": read(debit, text)}
+            return transfer_of(of_legs | own | {"flags": [name for name in ("pending", "forced") if of_legs[name]]})
+
         event = Transaction(
             given_id or new_id(),
-            [Transfer("", debit, credit, read(debit, text), code, reference=reference) for debit, credit, text in legs],
+            [leg(*words) for words in legs],
             [Condition(name, bound(name, text), None, with_holds) for name, text in lows]
             + [Condition(name, None, bound(name, text), with_holds) for name, text in highs],
             metadata or None,
@@ -101,6 +118,55 @@ def reverse(settings: Settings, target_id: str, given_id: str | None, metadata: 
     event = Transaction(given_id or new_id(), metadata=metadata or None, reverses=target_id)
     with open_client(settings, follows_switch=True) as client:
         return _send(settings, client, event, is_given=given_id is not None)
+
+
+@transaction.command()
+@click.argument("posts", metavar="TARGET")
+@id_option("new transaction")
+@metadata_option()
+@forced_option
+@value_date_option
+@pass_settings
+def post(settings: Settings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
+    """Capture the open holds of the transaction TARGET with a new one, all or none."""
+    with open_client(settings, follows_switch=True) as client:
+        return _send(settings, client, Ending(given_id or new_id(), **given), is_given=given_id is not None)
+
+
+@transaction.command()
+@click.argument("voids", metavar="TARGET")
+@id_option("new transaction")
+@metadata_option()
+@pass_settings
+def void(settings: Settings, /, given_id: str | None, **given: Any) -> int:  # Any: what click hands over
+    """Release the open holds of the transaction TARGET with a new one. What was paid or captured stays."""
+    with open_client(settings, follows_switch=True) as client:
+        return _send(settings, client, Ending(given_id or new_id(), **given), is_given=given_id is not None)
+
+
+@click.command(cls=Command)
+@click.argument("account_id", metavar="ID")
+@click.option("--to", "credit_account", required=True, metavar="ACCOUNT", help="It gets the balance.")
+@id_option("transaction")
+@metadata_option()
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@pass_settings
+def close(
+    settings: Settings, account_id: str, credit_account: str, given_id: str | None, metadata: dict[str, str], yes: bool
+) -> int:
+    """Pay out the balance of the account ID, and close it for good, in one transaction.
+
+    It needs the right `force`. An account that is overdrawn, is frozen or has open holds is refused.
+    """
+    if not yes:
+        say(f"Nothing can reopen {account_id}, and it will take no refund or chargeback. To pause it, freeze it.")
+        if not is_wanted(f"Pay its balance to {credit_account}, and close it?"):
+            say("Nothing was changed.")
+            return ExitCode.NOT_COMMITTED
+    id_ = given_id or new_id()
+    legs = closing_legs(id_, account_id=account_id, credit_account=credit_account)
+    with open_client(settings, follows_switch=True) as client:
+        return _send(settings, client, Transaction(id_, legs, [], metadata or None), is_given=given_id is not None)
 
 
 @transaction.command("show")
@@ -132,6 +198,7 @@ def load(settings: Settings, file: Path | None, line: str | None) -> int:
 
     \b
     {"transaction":{"id":"order-17","legs":[{"debit_account":"ann","credit_account":"shop","amount_minor":950}]}}
+    {"transaction":{"id":"capture-18","posts":"order-18","value_date":"2026-01-31"}}
     """
     if (file is None) == (line is None):
         raise click.UsageError("expected FILE or --line")
@@ -172,9 +239,9 @@ def _events(file: Path | None, line: str | None) -> list[Event]:
     return list(events.values())
 
 
-def _send(settings: Settings, client: Client, event: Transaction, *, is_given: bool) -> int:
+def _send(settings: Settings, client: Client, event: Transaction | Ending, *, is_given: bool) -> int:
     with sending(settings, "transaction", event.id, is_given=is_given):
-        outcome = client.create_transaction(event, sent_before=is_given)
+        outcome = transact(client, event, sent_before=is_given)
         if outcome.is_ok:
             settings.settle(f"The transaction {event.id} is in the ledger.")
     if settings.is_json:
@@ -205,13 +272,22 @@ def _made(client: Client, transaction_id: str, outcome: TransactionOutcome) -> I
 
 def _tables(record: TransactionRecord) -> Iterator[Table | str]:
     about = {"transaction": record.id, "reverses": record.reverses, "metadata": words_of(record.metadata)}
+    about["value date"] = str(record.legs[0].value_date or "")
     yield facts(
         (name, text) for name, text in {**about, "by": record.by, "time": moment(record.timestamp)}.items() if text
     )
     legs = table("leg", "from", "to", "amount", "kind", right=["amount"])
     for leg in record.legs:
-        kind = [*names_of(TransferFlag, leg.flags & ~TransferFlag.LINKED), *filter(None, [leg.target_id])]
+        kind = [
+            *names_of(TransferFlag, leg.flags & ~TransferFlag.LINKED),
+            *filter(None, [leg.hold_id or leg.target_id]),
+        ]
         shown = f"hold ({leg.pending_status})" if leg.pending_status else " ".join(kind)
+        if leg.captured or leg.remaining not in (None, 0, leg.amount):
+            shown += f", {show(leg.captured or 0, leg.currency)} captured"
+            shown += f", {show(leg.remaining or 0, leg.currency)} remaining"
+        elif leg.refunded:
+            shown = f"{shown} ({show(leg.refunded, leg.currency)} refunded)".lstrip()
         legs.add_row(leg.id, leg.debit_account, leg.credit_account, show(leg.amount, leg.currency), shown)
     yield from ("", legs, "")
     currencies = {name: leg.currency for leg in record.legs for name in (leg.debit_account, leg.credit_account)}

@@ -20,11 +20,12 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, outcome_value, record_value, tell_outcome
 from raftpay_cli.metadata import metadata_option, words_of
 from raftpay_cli.output import emit, facts, moment, say, word
-from raftpay_cli.sending import doubted, id_option, sending
+from raftpay_cli.sending import doubted, forced_option, id_option, sending, value_date_option
 from raftpay_cli.settings import Settings
 
 TARGETS: Final = {
     "post": TransferFlag.POST_PENDING,
+    "adjust": TransferFlag.ADJUST,
     "void": TransferFlag.VOID_PENDING,
     "reverse": TransferFlag.REVERSAL,
 }
@@ -43,8 +44,12 @@ def transfer() -> None:
     raftpay transfer bank alice 12.34 EUR        refused unless the accounts are in it
     raftpay transfer alice shop 9.50 --pending --timeout 3600
     raftpay transfer --post ID                   all of it; or a part: --post ID 5.00
+    raftpay transfer --post ID 5.00 --keep-rest  the rest stays reserved
+    raftpay transfer --adjust ID 12.00           the new total of a hold
     raftpay transfer --void ID
     raftpay transfer --reverse ID                all of it; or a part: --reverse ID 5.00
+    raftpay transfer --reverse ID --take-rest    what earlier reversals have left
+    raftpay transfer alice bank --take-rest      her balance, without her overdraft
     raftpay transfer show ID
 
     `raftpay transfer create --help` lists all options. An account called create or show needs that long form.
@@ -80,12 +85,23 @@ class _Asked:
     type=click.IntRange(0),
     default=0,
     metavar="SECONDS",
-    help="With --pending: expires after this many seconds; 0 means never.",
+    help="With --pending: expires after this many seconds; 0 means never. With --adjust: from now; 0 keeps it.",
 )
 @click.option("--maker-only", is_flag=True, help="With --pending: only your token or certificate may post or void it.")
 @click.option("--post", metavar="ID", help="Post the pending transfer ID, all of it or AMOUNT.")
+@click.option("--keep-rest", is_flag=True, help="With --post: the rest stays reserved, under the same id.")
+@click.option(
+    "--adjust", metavar="ID", help="Give the hold ID the total AMOUNT, captures included, or a new --timeout."
+)
 @click.option("--void", metavar="ID", help="Void the pending transfer ID.")
 @click.option("--reverse", metavar="ID", help="Send the posted transfer ID back, all of it or AMOUNT.")
+@click.option(
+    "--take-rest",
+    is_flag=True,
+    help="Instead of AMOUNT: the balance of DEBIT less its holds; with --reverse, what is not sent back yet.",
+)
+@forced_option
+@value_date_option
 @click.option("--balancing-debit", is_flag=True, help="AMOUNT is a maximum: move what the debit account has.")
 @click.option("--balancing-credit", is_flag=True, help="AMOUNT is a maximum: move what the credit account owes.")
 @click.option("--closing-debit", is_flag=True, help="With --pending: close the debit account; voiding reopens it.")
@@ -105,7 +121,12 @@ def create(settings: Settings, /, words: tuple[str, ...], given_id: str | None, 
     printed on stderr before anything is sent. Scripts should always give an id, or a retry pays twice.
     """
     target, kind = _target(given)
-    asked = _sort_words(words, currency, has_target=bool(target), is_void=kind == TransferFlag.VOID_PENDING)
+    if given["take_rest"]:
+        asked = _without_amount(words, currency, has_target=bool(target))
+    else:
+        asked = _sort_words(words, currency, has_target=bool(target), is_void=kind == TransferFlag.VOID_PENDING)
+    if kind == TransferFlag.ADJUST and asked.amount is None and not given["timeout_s"]:
+        raise click.UsageError("--adjust needs the hold's new total as AMOUNT, a --timeout above 0, or both")
     with open_client(settings, follows_switch=True) as client:
         with doubted(given_id):
             unit = _unit(client, asked, target)
@@ -118,7 +139,7 @@ def create(settings: Settings, /, words: tuple[str, ...], given_id: str | None, 
         amount = None if asked.amount is None else parse_amount(asked.amount, unit, is_minor=given["minor"])
         given["flags"] = [name for name in TransferFlag.__members__ if given.get(name.lower())]
         given |= {"debit_account": (hold or asked).debit_account, "credit_account": asked.credit_account}
-        given |= {"id": given_id or new_id(), "amount": amount, "currency": unit, "target_id": target}
+        given |= {"id": given_id or new_id(), "amount": amount, "currency": unit or asked.currency, "target_id": target}
         return _send(settings, client, transfer_of(given, kind), is_given=given_id is not None)
 
 
@@ -157,6 +178,13 @@ def _target(options: Fields) -> tuple[str, int]:
     if len(targets) > 1:
         raise click.UsageError(f"--{targets[0]} and --{targets[1]} cannot be combined")
     return (options[targets[0]], TARGETS[targets[0]]) if targets else ("", 0)
+
+
+def _without_amount(words: Sequence[str], currency: str, *, has_target: bool) -> _Asked:
+    if len(words) != (0 if has_target else 2):
+        raise click.UsageError("--take-rest stands for the amount: expected only DEBIT CREDIT, or --reverse ID")
+    debit_account, credit_account = words or ("", "")
+    return _Asked(debit_account, credit_account, None, currency)
 
 
 def _sort_words(words: Sequence[str], currency: str, *, has_target: bool, is_void: bool) -> _Asked:
@@ -243,17 +271,22 @@ def _look_up(client: Client, transfer_id: str) -> TransferRecord | None:
 
 def _facts(record: TransferRecord) -> Iterator[tuple[str, str | Text]]:
     yield "transfer", record.id
-    yield "amount", Text(show(record.amount, record.currency), style="bold")
+    name, amount = ("new total", record.hold_total) if record.flags & TransferFlag.ADJUST else ("amount", record.amount)
+    yield name, Text(show(amount, record.currency), style="bold")
     yield "from", record.debit_account
     yield "to", record.credit_account
     if record.pending_status:
         yield "status", word(record.pending_status)
+    sums = {"captured": record.captured, "remaining": record.remaining, "refunded": record.refunded or None}
+    yield from ((name, show(minor, record.currency)) for name, minor in sums.items() if minor is not None)
     if record.flags:
         yield "flags", ", ".join(names_of(TransferFlag, record.flags))
     if record.target_id:
-        yield "target", record.target_id
-    if record.timeout_s:
-        yield "expires", moment(record.timestamp + record.timeout_s * 1_000_000_000)
+        yield "target", record.hold_id or record.target_id
+    if record.expires_at or record.timeout_s:
+        yield "expires", moment(record.expires_at or record.timestamp + record.timeout_s * 1_000_000_000)
+    if record.value_date:
+        yield "value date", str(record.value_date)
     if record.code:
         yield "code", str(record.code)
     if record.reference:

@@ -5,15 +5,16 @@
 
 import json
 from collections import Counter
+from functools import cache
 from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
-from raftpay.app.requests import account_of, transfer_of
+from raftpay.app.requests import Ending, account_of, transaction_of, transfer_of
 from raftpay.app.sending import Event as Event
 from raftpay.app.views import names_of
-from raftpay.errors import ConfigError
+from raftpay.errors import ConfigError, Rejected
 from raftpay.ledger import Account, AccountFlag, Condition, Transaction, Transfer, TransferFlag
 
 _KINDS: Final[dict[str, type[Event]]] = {"transaction": Transaction, "transfer": Transfer, "account": Account}
@@ -36,8 +37,9 @@ def event_in(line: str) -> Event:
             raise ValueError(f"found the keys {list(found)}, expected one of {', '.join(_KINDS)}")
         if not found[kind].get("id"):
             raise ValueError(f"the {kind} has no id, so running the file again would make it again")
-        event: Event = _read(_KINDS[kind], found[kind])
-    except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors too
+        is_ending = kind == "transaction" and found[kind].keys() & {"posts", "voids"}
+        event: Event = _read(Ending if is_ending else _KINDS[kind], found[kind])
+    except (ValueError, RecursionError, Rejected) as error:  # ValueError: msgspec's errors too
         raise ConfigError(str(error)) from error
     return event
 
@@ -68,8 +70,14 @@ def _written(event: Struct) -> dict[str, object]:
     return fields
 
 
-def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: what JSON carries; one of that kind
+@cache
+def _keys(kind: type[Struct]) -> dict[str, msgspec.structs.FieldInfo]:
     known = {_NAMES.get(field.name, field.name): field for field in msgspec.structs.fields(kind)}
+    return known | {"value_date": _keys(Transfer)["value_date"]} if kind is Transaction else known
+
+
+def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: what JSON carries; one of that kind
+    known = _keys(kind)
     fields: dict[str, object] = {}
     for key, value in given.items():
         if key not in known:
@@ -80,6 +88,8 @@ def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: what JSON c
             raise ValueError(f"{key}: {error}") from error
     if kind is Transfer:
         return transfer_of(fields)
+    if kind is Transaction:
+        return transaction_of(fields)
     if missing := [key for key, field in known.items() if field.required and field.name not in fields]:
         raise ValueError(f"{kind.__name__.lower()} lacks {missing[0]}")
     return account_of(fields, is_from_file=True) if kind is Account else kind(**fields)

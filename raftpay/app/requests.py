@@ -5,13 +5,31 @@ is missing, None or UNSET was not given.
 """
 
 from collections.abc import Collection, Mapping
+from datetime import date
 from typing import Any
 
-from msgspec import UNSET
+from msgspec import UNSET, Struct
+from msgspec.structs import replace
 
-from raftpay.ledger import Account, AccountFlag, Transfer, TransferFlag
+from raftpay.errors import Rejected
+from raftpay.ledger import Account, AccountFlag, Transaction, Transfer, TransferFlag
 
 Fields = Mapping[str, Any]  # Any: each entrance has checked the types of its own syntax
+
+
+class Ending(Struct, frozen=True):
+    """A request to post or void the open holds of a transaction. Its legs are known only when it is sent."""
+
+    id: str
+    posts: str = ""
+    voids: str = ""
+    metadata: dict[str, str] | None = None
+    value_date: date | None = None
+    forced: bool = False
+
+    def __post_init__(self) -> None:
+        if bool(self.posts) == bool(self.voids) or (self.voids and (self.value_date or self.forced)):
+            raise Rejected("expected the id of one transaction to post or to void; only a post can be dated or forced")
 
 
 def account_of(fields: Fields, *, is_from_file: bool = False) -> Account:
@@ -40,7 +58,18 @@ def transfer_of(fields: Fields, kind: int = 0) -> Transfer:
         int(get("timeout_s") or 0),
         get("timestamp", 0),
         get("metadata") or None,
+        get("value_date") or None,
     )
+
+
+def transaction_of(fields: Fields) -> Transaction:
+    """Its legs and conditions are made already. Its value date goes to the legs that have none. Raises Rejected."""
+    get, day = fields.get, fields.get("value_date")
+    legs = [replace(leg, value_date=day) if day and not leg.value_date else leg for leg in get("legs", ())]
+    if day and {leg.value_date for leg in legs} != {day}:
+        found = "a leg with another one" if legs else "no legs"
+        raise Rejected(f"value_date: found {found}, expected legs that all have this date or none", field="value_date")
+    return Transaction(fields["id"], legs, get("conditions", []), get("metadata") or None, get("reverses", ""))
 
 
 def _number(value: Any) -> int | None:  # Any: as in Fields

@@ -10,11 +10,12 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from raftpay.client import Client, Outcome, Outcomes
+from raftpay.app.requests import Ending
+from raftpay.client import Client, Outcome, TransactionOutcome
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, Account, AccountFlag, Result, Transaction, Transfer, TransferFlag
 
-Event = Account | Transfer | Transaction
+Event = Account | Transfer | Transaction | Ending
 Some = TypeVar("Some", bound=Event)
 
 # Events in one call, which has its own deadline. A longer chain is a batch of its own.
@@ -38,9 +39,19 @@ def send(client: Client, events: Sequence[Event]) -> Iterator[tuple[Event, Outco
                 return
 
 
+def transact(client: Client, event: Transaction | Ending, *, sent_before: bool) -> TransactionOutcome:
+    if isinstance(event, Transaction):
+        return client.create_transaction(event, sent_before=sent_before)
+    if event.voids:
+        return client.void_transaction(event.id, event.voids, event.metadata, sent_before=sent_before)
+    return client.post_transaction(
+        event.id, event.posts, event.metadata, value_date=event.value_date, forced=event.forced, sent_before=sent_before
+    )
+
+
 def _is_imported(event: Event) -> bool:
     flag = AccountFlag.IMPORTED if isinstance(event, Account) else TransferFlag.IMPORTED
-    return not isinstance(event, Transaction) and bool(event.flags & flag.value)
+    return isinstance(event, Account | Transfer) and bool(event.flags & flag.value)
 
 
 def _check_order(events: Iterable[Event]) -> None:
@@ -48,7 +59,7 @@ def _check_order(events: Iterable[Event]) -> None:
     last: dict[bool, Any] = {}  # Any: an imported event has a timestamp
     for event in events:
         before, last[isinstance(event, Account)] = last.get(isinstance(event, Account)), event
-        if before is None or isinstance(event, Transaction) or not _is_imported(event):
+        if before is None or isinstance(event, Transaction | Ending) or not _is_imported(event):
             continue
         if not _is_imported(before):
             raise ConfigError(
@@ -82,7 +93,9 @@ def _import(client: Client, batch: list[Any]) -> Iterator[tuple[list[Event], lis
             yield [part[bad]], [tried[bad]]
 
 
-def _create(client: Client, batch: list[Any]) -> Outcomes[Any]:  # Any: events of one kind, and their results
+def _create(client: Client, batch: list[Any]) -> Sequence[Outcome[Any]]:  # Any: one kind of event and result
+    if isinstance(batch[0], Ending):
+        return [transact(client, one, sent_before=True) for one in batch]
     if isinstance(batch[0], Account):
         return client.create_accounts(batch, sent_before=True)
     if isinstance(batch[0], Transfer):
@@ -112,7 +125,7 @@ def _chains(events: Iterable[Some]) -> Iterator[list[Some]]:
                 f"most {BATCH_EVENTS_MAX:,}. Nothing was sent"
             )
         chain.append(event)
-        if isinstance(event, Transaction) or not event.flags & _LINKED:
+        if not isinstance(event, Account | Transfer) or not event.flags & _LINKED:
             yield chain
             chain = []
     if chain:

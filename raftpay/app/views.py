@@ -1,9 +1,10 @@
 """The ledger's records as JSON: what the API returns, and what the relay sends."""
 
+from datetime import date
 from functools import lru_cache
 from typing import Annotated, Generic, Self, TypeVar
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from raftpay.ledger import (
     AccountFlag,
@@ -15,6 +16,8 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.records import AccountStatus, PendingStatus
+from raftpay.ledger.successors import is_successor
+from raftpay.ledger.transfers import ADJUST
 from raftpay.money.units import NO_UNITS, Units, decimals_of
 from raftpay.times import timestamp_of
 
@@ -102,7 +105,10 @@ class AccountView(Struct, gc=False):
 
 
 class TransferView(Struct, gc=False):
-    """A transfer, hold, post, void or reversal; `flags` says which."""
+    """A transfer, hold, post, adjustment, void or reversal; `flags` says which.
+
+    `captured`, `remaining`, `expires_at` and `refunded` are told by lookups and the list of open holds, not by events.
+    """
 
     id: str
     debit_account: str
@@ -120,6 +126,15 @@ class TransferView(Struct, gc=False):
     pending_status: Annotated[PendingStatus, Meta(description="The state of a hold; empty for other transfers.")]
     by: By
     time: Timestamp
+    value_date: Annotated[date, Meta(description="Without it, the day of `time`.")] | UnsetType = UNSET
+    hold_id: (
+        Annotated[str, Meta(description="The hold that it places, continues, posts, adjusts or voids.")] | UnsetType
+    ) = UNSET
+    hold_total: Annotated[str, Meta(description="Captured and reserved together, after a change.")] | UnsetType = UNSET
+    captured: Annotated[str, Meta(description="What the posts of this hold have moved.")] | UnsetType = UNSET
+    remaining: Annotated[str, Meta(description="What this hold still reserves.")] | UnsetType = UNSET
+    expires_at: Annotated[str, Meta(description="The deadline of a hold, if it has one.")] | UnsetType = UNSET
+    refunded: Annotated[str, Meta(description="What its reversals have sent back.")] | UnsetType = UNSET
 
     @classmethod
     def of(cls, record: TransferRecord, units: Units = NO_UNITS) -> Self:
@@ -140,6 +155,13 @@ class TransferView(Struct, gc=False):
             record.pending_status,
             record.by,
             timestamp_of(record.timestamp),
+            record.value_date or UNSET,
+            (record.flags and record.hold_id) or UNSET,
+            str(record.hold_total) if record.flags & ADJUST or is_successor(record.flags) else UNSET,
+            UNSET if record.captured is None else str(record.captured),
+            UNSET if record.remaining is None else str(record.remaining),
+            timestamp_of(record.expires_at) if record.expires_at else UNSET,
+            UNSET if record.refunded is None else str(record.refunded),
         )
 
 

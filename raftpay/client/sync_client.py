@@ -55,6 +55,24 @@ def _blocking(
     return call
 
 
+def _transacting(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate["Client", P], T]:
+    """The same for a method that makes one transaction, whose id is its first argument."""
+
+    def call(client: "Client", /, *args: P.args, **options: P.kwargs) -> T:
+        return client._create(
+            client._client.transaction_creation,
+            [Transaction(cast(str, args[0] if args else options.get("transaction_id")))],
+            lambda inner: method(inner, *args, **options),
+            cast(float | None, options.get("deadline_s")),
+            sent_before=bool(options.get("sent_before")),
+        )
+
+    update_wrapper(call, method)
+    return call
+
+
 class Client:
     """A blocking client of a raftpay cluster. It has the arguments, methods and errors of AsyncClient.
 
@@ -199,6 +217,9 @@ class Client:
         """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails."""
         return changes_of(partial(self.changes_page, limit=limit, internal=internal, **how), after, follow=follow)
 
+    post_transaction = _transacting(AsyncClient.post_transaction)
+    void_transaction = _transacting(AsyncClient.void_transaction)
+    close_account = _transacting(AsyncClient.close_account)
     changes_page = _blocking(AsyncClient.changes_page)
     set_unit = _blocking(AsyncClient.set_unit)
     units = _blocking(AsyncClient.units)

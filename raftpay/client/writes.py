@@ -1,6 +1,8 @@
 """The methods of AsyncClient that change the ledger."""
 
 from collections.abc import Mapping, Sequence
+from datetime import date
+from functools import partial
 from typing import cast
 
 from raftpay import operations as rows
@@ -10,6 +12,7 @@ from raftpay.client.arguments import (
 )
 from raftpay.client.core import Core
 from raftpay.client.creating import check_known
+from raftpay.client.endings import closing_legs, end_holds
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import Rejected
 from raftpay.ledger import (
@@ -22,6 +25,7 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.ledger.results import SettingResult
+from raftpay.ledger.transfers import FORCED, POST, VOID
 from raftpay.operations import (
     Operations,
 )
@@ -91,6 +95,69 @@ class Writes(Core):
         """Undo all legs of the transaction `target_id`, or none, with a new transaction that has the first id."""
         reversal = Transaction(transaction_id, metadata=metadata, reverses=target_id)
         return await self.create_transaction(reversal, deadline_s=deadline_s, sent_before=sent_before)
+
+    async def post_transaction(
+        self,
+        transaction_id: str,
+        target_id: str,
+        metadata: dict[str, str] | None = None,
+        *,
+        value_date: date | None = None,
+        forced: bool = False,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+    ) -> TransactionOutcome:
+        """Capture all that the open holds of the transaction `target_id` reserve, with a new transaction.
+
+        A limited token captures only the legs that it can see. forced: even if an account is frozen.
+        """
+        flags = POST | FORCED if forced else POST
+        leg = Transfer("", "", "", None, flags=flags, target_id=target_id, value_date=value_date)
+        return await self._end_holds(
+            Transaction(transaction_id, [leg], [], metadata), deadline_s, sent_before=sent_before
+        )
+
+    async def void_transaction(
+        self,
+        transaction_id: str,
+        target_id: str,
+        metadata: dict[str, str] | None = None,
+        *,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+    ) -> TransactionOutcome:
+        """Release the open holds of the transaction `target_id`, with a new transaction. What was captured stays."""
+        leg = Transfer("", "", "", None, flags=VOID, target_id=target_id)
+        return await self._end_holds(
+            Transaction(transaction_id, [leg], [], metadata), deadline_s, sent_before=sent_before
+        )
+
+    async def _end_holds(
+        self, asked: Transaction, deadline_s: float | None, *, sent_before: bool
+    ) -> TransactionOutcome:
+        look_up = partial(self._look_up, Operations.lookup_transactions, read="linearizable")
+        return await end_holds(
+            self.transaction_creation, look_up, asked, self._deadline(deadline_s), sent_before=sent_before
+        )
+
+    async def close_account(
+        self,
+        transaction_id: str,
+        account_id: str,
+        *,
+        credit_account: str,
+        metadata: dict[str, str] | None = None,
+        deadline_s: float | None = None,
+        sent_before: bool = False,
+    ) -> TransactionOutcome:
+        """Pay an account's balance to `credit_account`, and close it for good. Needs the right to force.
+
+        It is one transaction, whose first leg is the payout. An overdrawn account, or one with open holds, is refused.
+        """
+        legs = closing_legs(transaction_id, account_id=account_id, credit_account=credit_account)
+        return await self.create_transaction(
+            Transaction(transaction_id, legs, [], metadata), deadline_s=deadline_s, sent_before=sent_before
+        )
 
     async def update_account(
         self, account_id: str, metadata: Mapping[str, str | None], *, deadline_s: float | None = None

@@ -1,5 +1,6 @@
 """The JSON forms of single values. Amounts are strings, because JavaScript's numbers end at 2^53."""
 
+from datetime import date
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta
@@ -15,8 +16,8 @@ from raftpay.ledger.types import (
 )
 
 Id = Annotated[str, Meta(pattern=rf"^[!-~]{{1,{ID_LENGTH_MAX}}}\Z")]
-# Of the ledger's record of acts and its two accounts. They have a space, so that nobody can write there.
-OWN_IDS: Final = "(act|raftpay) [0-9a-z]{1,20}"
+# Of the ledger's record of acts, its two accounts, and the successors of holds. With a space, nobody can write there.
+OWN_IDS: Final = f"(act|raftpay) [0-9a-z]{{1,20}}|[!-~]{{1,{ID_LENGTH_MAX}}} [0-9]{{1,20}}"
 ShownId = Annotated[str, Meta(pattern=rf"^([!-~]{{1,{ID_LENGTH_MAX}}}|{OWN_IDS})\Z")]
 Amount = Annotated[str, Meta(pattern=r"^(0|[1-9][0-9]{0,18})\Z", description="Minor units.", examples=["1234"])]
 SignedAmount = Annotated[str, Meta(pattern=r"^(0|-?[1-9][0-9]{0,18})\Z", description="Minor units.")]
@@ -43,6 +44,9 @@ Until = Annotated[
         description="The last day, inclusive, or an instant, exclusive. Written like `from`.", examples=["2026-01-31"]
     ),
 ]
+ValueDate = Annotated[
+    date, Meta(description="The day on which it counts, if not today. Not in the future, nor in a closed period.")
+]
 Cursor = Annotated[str, Meta(description="The `next` of the previous page.")]
 Limit = Annotated[int, Meta(ge=1, le=1000, description="Items in a page, at most.")]
 
@@ -57,5 +61,9 @@ TransferFlagName = Literal[
     "closing_debit",
     "closing_credit",
     "maker_only",
+    "forced",
+    "keep_rest",
+    "adjust",
+    "take_rest",
     "linked",
 ]

@@ -36,11 +36,10 @@ class Foreseen:
         currency = sent.currency or of_debit or of_credit
         # The ledger records no caller before the last node is upgraded.
         by = self._callers.get(client)
-        if sent.flags or sent.amount is None or not currency or not by:
+        if sent.flags or sent.value_date or sent.amount is None or not currency or not by:
             return None
         if not (of_debit and of_credit):
             self._note(lineage, *sides, currency)
         metadata = dict(sorted(sent.metadata.items())) if sent.metadata else {}
-        return TransferRecord(
-            sent.id, *sides, sent.amount, currency, sent.code, sent.reference, 0, "", 0, timestamp, "", metadata, by
-        )
+        asked = sent.id, *sides, sent.amount, currency, sent.code, sent.reference
+        return TransferRecord(*asked, 0, "", 0, timestamp, "", metadata, by, refunded=0)

@@ -41,7 +41,7 @@ def check_path_id(text: str, method: str) -> str:
         return check_id(text, "id")
     if method != "GET":
         raise problem(
-            "field", f"id: {text!r} belongs to the ledger's record of acts, which can only be read", field="id"
+            "field", f"id: {text!r} is the ledger's own, and can only be read. Name a hold by its hold_id", field="id"
         )
     return text
 

@@ -2,6 +2,7 @@
 
 import csv
 import json
+from datetime import date
 from decimal import Decimal
 from itertools import groupby
 from pathlib import Path
@@ -13,7 +14,7 @@ from tests.payments.dialects import workbook
 from tests.payments.iso20022.messages import Payment, pain001
 
 DECIMALS = {"EUR": 2, "JPY": 0, "KWD": 3, "XAU": 4}
-TARGETS = {"post_pending": "post", "void_pending": "void", "reversal": "reverse"}
+TARGETS = {"post_pending": "post", "void_pending": "void", "reversal": "reverse", "adjust": "adjust"}
 AMOUNTS = ("amount", "overdraft_limit")
 
 
@@ -39,6 +40,8 @@ def by_client(lines, client, _):
         for line in some:
             flags = sum((AccountFlag if opens else TransferFlag)[name.upper()] for name in line.get("flags", ()))
             fields = line | {"flags": flags | 2 * ("overdraft_limit" in line)}
+            if "value_date" in line:
+                fields["value_date"] = date.fromisoformat(line["value_date"])
             blank = {"debit_account": "", "credit_account": "", "amount": None}
             events.append(Account(**fields) if opens else Transfer(**blank | fields))
         (client.create_accounts if opens else client.create_transfers)(events)
@@ -46,7 +49,9 @@ def by_client(lines, client, _):
 
 def by_options(lines, *_):
     for line in lines:
-        words = [f"--{name}={line[name]}" for name in ("code", "reference") if name in line]
+        words = [
+            f"--{name.replace('_', '-')}={line[name]}" for name in ("code", "reference", "value_date") if name in line
+        ]
         words += [f"--metadata={key}={value}" for key, value in line.get("metadata", {}).items()]
         amount = [written(line[name], line["currency"]) for name in AMOUNTS if name in line]
         if is_account(line):
@@ -82,13 +87,19 @@ def by_routes(lines, _, web):
         body, flags = _body(line), line.get("flags", [])
         id_ = body.pop("id")
         if target := body.pop("target_id", None):
-            path = f"/v1/{'transfers' if flags == ['reversal'] else 'holds'}/{target}/{TARGETS[flags[0]]}"
+            path = f"/v1/{'transfers' if 'reversal' in flags else 'holds'}/{target}/{TARGETS[flags[0]]}"
             del body["flags"], body["currency"]
-            reply = web("POST", path, body, Idempotency_Key=id_)
+            if flags == ["adjust"] and "amount" in body:
+                body["total"] = body.pop("amount")
+            reply = web("POST", path, body | ({"flags": flags[1:]} if flags[1:] else {}), Idempotency_Key=id_)
+        elif flags[:1] == ["take_rest"]:
+            path = f"/v1/accounts/{body.pop('debit_account')}/empty"
+            reply = web("POST", path, body | {"flags": flags[1:]}, Idempotency_Key=id_)
         else:
             kind = "accounts" if is_account(line) else "holds" if "pending" in flags else "transfers"
             reply = web("PUT", f"/v1/{kind}/{id_}", body | {"flags": [one for one in flags if one != "pending"]})
-        assert reply.status == 409 or reply["decimals"] == DECIMALS[line["currency"]], reply.data
+        is_refused = reply.status == 409 or reply["code"] == "pending_transfer_already_posted"
+        assert is_refused or reply["decimals"] == DECIMALS[line["currency"]], reply.data
 
 
 def by_batch(lines, _, web):
@@ -150,6 +161,7 @@ def by_iso_route(lines, client, web):
 def can_express(entrance, lines):
     transfers = [line for line in lines if not is_account(line)]
     flags = {flag for line in transfers for flag in line.get("flags", ())}
+    flags |= {"dated" for line in transfers if "value_date" in line}
     if entrance in (by_iso_file, by_iso_route):
         return not flags and all(
             one["currency"] == "EUR" and not one.keys() & {"code", "metadata"} for one in transfers

@@ -17,8 +17,8 @@ def move(debit, credit, amount, *flags, **more):
     return {"debit_account": debit, "credit_account": credit, "amount": amount, "flags": [*flags], **more}
 
 
-def end(flag, target, **more):
-    return {"flags": [flag], "target_id": str(target), **more}
+def end(flag, target, *flags, **more):
+    return {"flags": [flag, *flags], "target_id": str(target), **more}
 
 
 def case(ann, *transfers, currency="EUR"):
@@ -62,6 +62,61 @@ CASES = {
     "reversals": (case({}, move("bank", "ann", 90), end("reversal", 0, amount=10), end("reversal", 0)), "0.90 -0.10"),
     "balancing": (case({}, move("bank", "ann", 30), move("ann", "bank", 99, "balancing_debit")), "0.30 -0.30"),
     "a chain": (case(ZERO, move("bank", "ann", 1, "linked"), move("ann", "bank", 2), move("bank", "ann", 3)), "0.03"),
+    "forced": (
+        case(
+            ZERO,
+            move("bank", "ann", 9),
+            move("ann", "bank", 9, "pending"),
+            end("post_pending", 1, "forced", amount=11),
+            move("ann", "bank", 5, "forced"),
+            end("reversal", 0, "forced"),
+            move("ann", "bank", 1),
+        ),
+        "0.09 -0.11 -0.05 -0.09",
+    ),
+    "a hold that changes": (
+        case(
+            {"overdraft_limit": 90},
+            move("ann", "bank", 50, "pending"),
+            end("adjust", 0, amount=91),
+            end("adjust", 0, amount=90),
+            end("post_pending", 0, "keep_rest", amount=60),
+            end("adjust", 0, amount=70),
+            end("adjust", 0, timeout_s=9000),
+            end("post_pending", 0),
+        ),
+        "-0.60 -0.10",
+    ),
+    "the rest": (
+        case(
+            {"overdraft_limit": 500},
+            move("bank", "ann", 90),
+            end("reversal", 0, amount=10),
+            end("reversal", 0, "take_rest"),
+            move("bank", "ann", 7),
+            {"debit_account": "ann", "credit_account": "bank", "flags": ["take_rest"]},
+        ),
+        "0.90 -0.10 -0.80 0.07 -0.07",
+    ),
+    "closed for good": (
+        case(
+            {},
+            move("ann", "bank", 0, "pending", "closing_debit"),
+            end("post_pending", 0, "forced"),
+            end("void_pending", 0),
+            move("bank", "ann", 1, "forced"),
+        ),
+        "",
+    ),
+    "value dates": (
+        case(
+            {},
+            move("bank", "ann", 90, value_date="2024-02-29"),
+            end("reversal", 0, value_date="2024-03-01"),
+            move("bank", "ann", 1, value_date="2140-01-01"),
+        ),
+        "0.90 -0.90",
+    ),
 }
 
 

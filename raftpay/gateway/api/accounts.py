@@ -41,7 +41,7 @@ class NewAccount(Asked, frozen=True):
 
 
 class AccountChange(Asked, frozen=True):
-    """Exactly one of these, because each is a change of its own."""
+    """Exactly one of the first three, because each is a change of its own."""
 
     frozen: bool | UnsetType = UNSET
     overdraft_limit: Amount | UnsetType = UNSET
@@ -51,6 +51,7 @@ class AccountChange(Asked, frozen=True):
         ]
         | UnsetType
     ) = UNSET
+    force: Annotated[bool, Meta(description="Set `overdraft_limit` even below what is drawn.")] | UnsetType = UNSET
 
 
 class AccountSearch(Search, frozen=True):
@@ -86,11 +87,14 @@ async def change_account(call: Call, body: AccountChange) -> AccountView:
     client = call.client
     if [body.frozen, body.overdraft_limit, body.metadata].count(UNSET) != 2:
         raise problem("field", "expected exactly one of frozen, overdraft_limit and metadata: send one at a time")
+    if body.force and body.overdraft_limit is UNSET:
+        raise problem("field", "force: found it without overdraft_limit, to which alone it applies", field="force")
     try:
         if body.metadata is not UNSET:
             outcome = await client.update_account(call.id, body.metadata)
         elif body.overdraft_limit is not UNSET:
-            outcome = await client.operate(OperatorAction.SET_OVERDRAFT_LIMIT, call.id, int(body.overdraft_limit))
+            action = OperatorAction.FORCE_OVERDRAFT_LIMIT if body.force else OperatorAction.SET_OVERDRAFT_LIMIT
+            outcome = await client.operate(action, call.id, int(body.overdraft_limit))
         else:
             outcome = await client.operate(OperatorAction.FREEZE if body.frozen else OperatorAction.UNFREEZE, call.id)
     except OutcomeUnknown as error:

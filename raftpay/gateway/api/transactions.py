@@ -1,14 +1,16 @@
 """Transactions: several transfers under one id, all or none."""
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType
 
-from raftpay.app.requests import transfer_of
+from raftpay.app.requests import transaction_of, transfer_of
 from raftpay.app.views import TransactionView
+from raftpay.client import TransactionOutcome
+from raftpay.client.endings import closing_legs
 from raftpay.gateway.api.transfers import Movement
 from raftpay.gateway.asked import Asked, found, judge, read_back, shown
-from raftpay.gateway.fields import Id, Metadata, SignedAmount
+from raftpay.gateway.fields import Id, Metadata, SignedAmount, ValueDate
 from raftpay.gateway.problems import ProblemError
 from raftpay.gateway.routes import Call, route
 from raftpay.ledger import Condition, Transaction
@@ -34,9 +36,20 @@ class NewTransaction(Asked, frozen=True):
     legs: Annotated[list[Leg], Meta(min_length=1, max_length=LEGS_MAX)]
     conditions: Annotated[list[BalanceCondition], Meta(max_length=CONDITIONS_MAX)] = []
     metadata: Annotated[Metadata, Meta(description="Every leg gets these pairs too.")] = {}
+    value_date: ValueDate | UnsetType = UNSET
 
 
 class Reversal(Asked, frozen=True):
+    metadata: Metadata = {}
+
+
+class Capture(Reversal, frozen=True):
+    flags: tuple[Literal["forced"], ...] = ()
+    value_date: ValueDate | UnsetType = UNSET
+
+
+class Closure(Asked, frozen=True):
+    credit_account: Annotated[Id, Meta(description="It gets the balance.")]
     metadata: Metadata = {}
 
 
@@ -45,7 +58,10 @@ def _bound(text: str | UnsetType) -> int | None:
 
 
 async def _make(call: Call, transaction: Transaction) -> TransactionView:
-    outcome = await call.client.create_transaction(transaction)
+    return await _reply(call, transaction.id, await call.client.create_transaction(transaction))
+
+
+async def _reply(call: Call, transaction_id: str, outcome: TransactionOutcome) -> TransactionView:
     try:
         judge(call, outcome)
     except ProblemError as error:
@@ -55,7 +71,7 @@ async def _make(call: Call, transaction: Transaction) -> TransactionView:
             # Unlike a transfer, a transaction spends its id with every refusal.
             error.problem.retry = "new_id"
         raise
-    return await shown(call, TransactionView.of, await read_back(call.client.lookup_transactions([transaction.id])))
+    return await shown(call, TransactionView.of, await read_back(call.client.lookup_transactions([transaction_id])))
 
 
 @route("PUT", "/v1/transactions/{id}", creates=True)
@@ -69,7 +85,7 @@ async def put_transaction(call: Call, body: NewTransaction) -> TransactionView:
         Condition(one.account_id, _bound(one.balance_min), _bound(one.balance_max), one.with_holds)
         for one in body.conditions
     ]
-    return await _make(call, Transaction(call.id, legs, conditions, body.metadata or None))
+    return await _make(call, transaction_of(body.fields(id=call.id, legs=legs, conditions=conditions)))
 
 
 @route("GET", "/v1/transactions/{id}")
@@ -84,3 +100,34 @@ async def get_transaction(call: Call) -> TransactionView:
 async def reverse_transaction(call: Call, key: str, body: Reversal) -> TransactionView:
     """Undo a transaction as a whole."""
     return await _make(call, Transaction(key, metadata=body.metadata or None, reverses=call.id))
+
+
+@route("POST", "/v1/transactions/{id}/post", creates=True)
+async def post_transaction(call: Call, key: str, body: Capture) -> TransactionView:
+    """Capture the open holds of a transaction, all or none.
+
+    A limited token captures only the legs that it can see.
+    """
+    day, forced = body.value_date or None, "forced" in body.flags
+    outcome = await call.client.post_transaction(key, call.id, body.metadata or None, value_date=day, forced=forced)
+    return await _reply(call, key, outcome)
+
+
+@route("POST", "/v1/transactions/{id}/void", creates=True)
+async def void_transaction(call: Call, key: str, body: Reversal) -> TransactionView:
+    """Release the open holds of a transaction.
+
+    What it has paid or captured stays.
+    """
+    return await _reply(call, key, await call.client.void_transaction(key, call.id, body.metadata or None))
+
+
+@route("POST", "/v1/accounts/{id}/close", creates=True)
+async def close_account(call: Call, key: str, body: Closure) -> TransactionView:
+    """Pay out an account's balance, and close it for good.
+
+    **Nothing can reopen it, and it takes no later refund or chargeback.** It needs the right `force`. An overdrawn
+    account, or one with open holds, is refused as `account_not_empty`. The first leg of the reply is the payout.
+    """
+    legs = closing_legs(key, account_id=call.id, credit_account=body.credit_account)
+    return await _make(call, transaction_of(body.fields(id=key, legs=legs)))

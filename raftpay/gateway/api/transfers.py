@@ -19,6 +19,7 @@ from raftpay.gateway.fields import (
     Reference,
     TransferFlagName,
     Until,
+    ValueDate,
     When,
     Whole,
 )
@@ -27,6 +28,7 @@ from raftpay.gateway.routes import LINEAGE, Call, route
 from raftpay.ledger import (
     AccountQuery,
     CreateTransferResult,
+    HoldsQuery,
     Page,
     Transfer,
     TransferFlag,
@@ -46,10 +48,21 @@ class _Payment(Asked, frozen=True):
     reference: Reference = ""
     metadata: Metadata = {}
     code: Code = 0
+    value_date: ValueDate | UnsetType = UNSET
 
 
 class NewTransfer(_Payment, frozen=True):
-    flags: tuple[Literal["balancing_debit", "balancing_credit"], ...] = ()
+    flags: tuple[Literal["balancing_debit", "balancing_credit", "forced"], ...] = ()
+
+
+class Payout(Asked, frozen=True):
+    credit_account: Id
+    currency: Checked | UnsetType = UNSET
+    reference: Reference = ""
+    metadata: Metadata = {}
+    code: Code = 0
+    flags: tuple[Literal["forced"], ...] = ()
+    value_date: ValueDate | UnsetType = UNSET
 
 
 class NewHold(_Payment, frozen=True):
@@ -65,10 +78,21 @@ class Settlement(Asked, frozen=True):
     amount: Annotated[Amount, Meta(description="Minor units. Without it, all.")] | UnsetType = UNSET
     reference: Reference = ""
     metadata: Metadata = {}
+    flags: tuple[Literal["forced", "keep_rest", "take_rest"], ...] | UnsetType = UNSET
+    value_date: ValueDate | UnsetType = UNSET
+
+
+class Adjustment(Asked, frozen=True):
+    """Give `total`, `timeout_s` or both. What is left out stays as it is."""
+
+    total: Annotated[Amount, Meta(description="The new total in minor units, captures included.")] | UnsetType = UNSET
+    timeout_s: Annotated[Whole, Meta(ge=1, le=2**32 - 1, description="Seconds from now.")] | UnsetType = UNSET
+    reference: Reference = ""
+    metadata: Metadata = {}
 
 
 class Movement(Asked, frozen=True, kw_only=True):
-    """Any kind of transfer. A post, void or reversal has its flag and a `target_id`, and needs no accounts."""
+    """Any kind of transfer. A post, adjustment, void or reversal has its flag and a `target_id`, not accounts."""
 
     debit_account: Id | UnsetType = UNSET
     credit_account: Id | UnsetType = UNSET
@@ -80,6 +104,11 @@ class Movement(Asked, frozen=True, kw_only=True):
     reference: Reference = ""
     metadata: Metadata = {}
     code: Code = 0
+    value_date: ValueDate | UnsetType = UNSET
+
+
+class OpenHolds(Paged, frozen=True):
+    account: Annotated[Id, Meta(description="Only those that debit or credit it.")] | UnsetType = UNSET
 
 
 class InPeriod(Paged, frozen=True, rename={"since": "from", "until": "to"}):
@@ -121,7 +150,10 @@ async def _make(call: Call, transfer: Transfer) -> TransferView:
 
 @route("PUT", "/v1/transfers/{id}", creates=True)
 async def put_transfer(call: Call, body: NewTransfer) -> TransferView:
-    """Move money."""
+    """Move money.
+
+    No limit or freeze declines a transfer with the flag `forced`. That needs a token with the right `force`.
+    """
     return await _make(call, transfer_of(body.fields(id=call.id)))
 
 
@@ -142,8 +174,33 @@ async def get_transfer(call: Call) -> TransferView:
 
 @route("POST", "/v1/transfers/{id}/reverse", creates=True)
 async def reverse_transfer(call: Call, key: str, body: Settlement) -> TransferView:
-    """Send a transfer back, whole or in part."""
+    """Send a transfer back, whole or in part.
+
+    With the flag `take_rest` instead of an amount, what earlier reversals have left. With `forced`, even if the payee
+    has no funds. For a captured hold, give the id of its post.
+    """
     return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.REVERSAL))
+
+
+@route("POST", "/v1/accounts/{id}/empty", creates=True)
+async def empty_account(call: Call, key: str, body: Payout) -> TransferView:
+    """Pay out an account's balance.
+
+    What its holds reserve stays, and its overdraft is never drawn. So the amount may be 0.
+    """
+    return await _make(call, transfer_of(body.fields(id=key, debit_account=call.id), TransferFlag.TAKE_REST))
+
+
+@route("GET", "/v1/holds")
+async def list_holds(call: Call, query: OpenHolds) -> PageOf[TransferView]:
+    """List the open holds.
+
+    In the order in which they were placed or last changed, so one that changes meanwhile can be on two pages.
+    """
+    page = await call.client.open_holds(HoldsQuery(query.account or "", query.limit, query.cursor))
+    if query.account and not page.items:
+        found(await call.client.lookup_accounts([query.account]), "account", query.account)
+    return await _page_of(call, page)
 
 
 @route("PUT", "/v1/holds/{id}", creates=True)
@@ -154,7 +211,7 @@ async def put_hold(call: Call, body: NewHold) -> TransferView:
 
 @route("GET", "/v1/holds/{id}")
 async def get_hold(call: Call) -> TransferView:
-    """Get a hold with its `pending_status`."""
+    """Get a hold with its `pending_status`, `captured` and `remaining`."""
     record = found(await call.client.lookup_transfers([call.id]), "hold", call.id)
     if not record.pending_status:
         raise problem("not_found", f"{call.id!r} is a transfer, not a hold")
@@ -165,9 +222,23 @@ async def get_hold(call: Call) -> TransferView:
 async def post_hold(call: Call, key: str, body: Settlement) -> TransferView:
     """Capture a hold, whole or in part.
 
-    The rest is released.
+    The rest is released, unless you give the flag `keep_rest`. With `forced`, the amount may exceed the hold.
     """
     return await _make(call, transfer_of(body.fields(id=key, target_id=call.id), TransferFlag.POST_PENDING))
+
+
+@route("POST", "/v1/holds/{id}/adjust", creates=True)
+async def adjust_hold(call: Call, key: str, body: Adjustment) -> TransferView:
+    """Raise, lower or extend a hold.
+
+    It keeps its id, and a refusal leaves it as it was. The reply is the adjustment: `hold_total` is the new total, and
+    `amount` what the hold had reserved before.
+    """
+    if body.total is UNSET and body.timeout_s is UNSET:
+        raise problem("field", "found nothing to change, expected total, timeout_s or both", field="total")
+    return await _make(
+        call, transfer_of(body.fields(id=key, target_id=call.id, amount=body.total), TransferFlag.ADJUST)
+    )
 
 
 @route("POST", "/v1/holds/{id}/void", creates=True)
