@@ -34,8 +34,12 @@ from raftpay.drills.standby import drill_new_switch, drill_promote, drill_switch
 from raftpay.drills.strikes import ISOLATED_KINDS, KINDS
 from raftpay.drills.system import DISASTERS
 from raftpay.drills.system.disasters import drill_system
+from raftpay.drills.system.harmless import drill_harmless
+from raftpay.drills.system.sites import Automation
+from raftpay.drills.system.unattended import drill_unattended
 from raftpay.errors import ConfigError
 from raftpay.local.cluster import LocalCluster
+from raftpay.operations.recovery import SILENCE_S_MIN
 from raftpay.ops.members import ClusterView, view_cluster
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
@@ -48,6 +52,9 @@ from raftpay_cli.settings import Settings
 
 # Payments a second on a cluster in use.
 _LIVE_PER_S: Final = 200
+_QUICK: Final = Automation(silence_s=SILENCE_S_MIN, lease_s=8, replace_after_s=8)
+# On a busy machine, a node may take half a minute to restart.
+_PATIENT: Final = Automation(silence_s=30, lease_s=15, replace_after_s=60)
 _OPERATOR: Final = "raftpay.drill.operator"
 
 
@@ -57,6 +64,27 @@ def drill() -> None:
 
     Each drill leaves a folder with its report: report.html for people, report.json for programs.
     """
+
+
+def _time_options(usual: Automation) -> Callable[[Callable[..., int]], Callable[..., int]]:
+    def add(function: Callable[..., int]) -> Callable[..., int]:
+        for flag, name, least, meaning in (
+            ("--replace-after", "replace_after_s", 2, "Until the spare replaces a voter."),
+            ("--lease", "lease_s", 2, "The first site's lease_s."),
+            ("--silence", "silence_s", SILENCE_S_MIN, "Until the standby promotes itself."),
+        ):
+            option = partial(click.option, flag, name, metavar="SECONDS", show_default=True, help=meaning)
+            function = option(type=Duration(least, 3600), default=getattr(usual, name))(function)
+        return function
+
+    return add
+
+
+def _times(given: Mapping[str, float]) -> Automation:
+    times = Automation(**given)
+    if times.silence_s < 2 * times.lease_s:
+        raise click.UsageError(f"--silence: found {times.silence_s:g}, expected two leases: {2 * times.lease_s:g}")
+    return times
 
 
 def out_option(function: Callable[..., int]) -> Callable[..., int]:
@@ -356,10 +384,18 @@ def promote(settings: Settings, payments: int, out: Path | None) -> int:
 @click.option(
     "--seed", type=int, metavar="S", help="Determines the disasters, the orders and the moments.  [default: a new one]"
 )
+@click.option(
+    "--unattended",
+    is_flag=True,
+    help="With a spare and an armed standby: two voters are destroyed, then their site, and nobody types a command.",
+)
+@_time_options(_QUICK)
 @out_option
 @operator_option
 @pass_settings
-def system(settings: Settings, disasters: tuple[str, ...], seed: int | None, out: Path | None) -> int:
+def system(
+    settings: Settings, disasters: tuple[str, ...], seed: int | None, unattended: bool, out: Path | None, **given: float
+) -> int:
     """Let disasters strike a whole payment system.
 
     Two sites with TLS, gateways, relays and an export are made for the drill. An application pays over HTTP, and keeps
@@ -370,11 +406,38 @@ def system(settings: Settings, disasters: tuple[str, ...], seed: int | None, out
     \b
     raftpay drill system site
     raftpay drill system --seed 7
+    raftpay drill system --unattended
     """
     number = random.randrange(10**6) if seed is None else seed
+    times = _times(given)
+    if disasters if unattended else times != _QUICK:
+        raise click.UsageError("--unattended takes no disasters, and --silence, --lease and --replace-after need it")
+    if unattended:
+        course = Course("system", f"Two voters are lost, then their site, with nobody on call ({times}; seed {number})")
+        return _run(settings, course, out, lambda folder: drill_unattended(times, number, folder, course, say))
     kinds = disasters or random.Random(number).sample(list(DISASTERS), k=3)
     course = Course("system", f"Disasters strike two sites and their application: {', '.join(kinds)} (seed {number})")
     return _run(settings, course, out, lambda folder: drill_system(kinds, number, folder, course, say))
+
+
+@drill.command()
+@click.option(
+    "--minutes", type=Duration(0, 1440, min_open=True), default=5.0, show_default=True, metavar="M", help="How long."
+)
+@click.option("--seed", type=int, metavar="S", help="Determines the order of the events.  [default: a new one]")
+@_time_options(_PATIENT)
+@out_option
+@operator_option
+@pass_settings
+def harmless(settings: Settings, minutes: float, seed: int | None, out: Path | None, **given: float) -> int:
+    """Check that everyday events cause no automatic recovery.
+
+    The system of `drill system`, with a spare and an armed standby, goes through rolling restarts, bulk, short
+    partitions, outages of the backup target and maintenance. The drill fails on any replacement or promotion.
+    """
+    number, times = random.randrange(10**6) if seed is None else seed, _times(given)
+    course = Course("harmless", f"{minutes:g} min of harmless events at two sites ({times}; seed {number})")
+    return _run(settings, course, out, partial(drill_harmless, times, number, course=course, say=say, minutes=minutes))
 
 
 def _followed_by(standby: ClusterView, primary: ClusterConfig, certificate: Path | None) -> int:

@@ -15,7 +15,7 @@ from raftpay.drills.picture.timeline import Series
 from raftpay.drills.report import Case, Payments, Report
 from raftpay.drills.standards import answers, seconds
 from raftpay.drills.strikes import KINDS
-from raftpay.drills.system import DISASTERS
+from raftpay.drills.system import STRIKES
 
 _TITLES: Final = {
     "faults": "Drill: faults under load",
@@ -27,6 +27,7 @@ _TITLES: Final = {
     "switch": "Drill: payments move to the standby cluster",
     "promote": "Drill: the primary cluster is lost",
     "system": "Drill: disasters strike the whole payment system",
+    "harmless": "Drill: harmless events cause no automatic recovery",
 }
 _PHASES: Final = (
     ("detected", "Detected", "a program that watches the cluster noticed"),
@@ -186,7 +187,7 @@ def _lost(report: Report) -> str:
 def _strikes(report: Report) -> Iterator[Sequence[str]]:
     for kind in dict.fromkeys(strike.kind for strike in report.strikes):
         found = [strike.silence_s for strike in report.strikes if strike.kind == kind]
-        yield kind, f"{len(found):,}", seconds(max(found)), (KINDS | DISASTERS)[kind]
+        yield kind, f"{len(found):,}", seconds(max(found)), (KINDS | STRIKES)[kind]
 
 
 def _table(title: str, heads: Sequence[str], rows: Iterable[Sequence[str]], *, numbers: Sequence[int] = ()) -> str:

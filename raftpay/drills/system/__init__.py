@@ -2,6 +2,7 @@
 
 `sites` runs the product: nodes, gateways, relays and an operator's commands. `shop` and `receiver` stand for the user's
 programs, and speak only HTTP. `disasters` has the stories, `rehearsal` the steps that they share, `verdict` the checks.
+`unattended` and `harmless` run the same system with a spare and an armed standby.
 """
 
 from typing import Final
@@ -15,3 +16,11 @@ DISASTERS: Final = {
     "relay": "the host of the sending relay is lost, then the other's",
     "return": "a lost site comes back after its standby has taken over",
 }
+EVENTS: Final = {
+    "restarts": "all nodes of both sites restart, one after the other",
+    "bulk": "a bulk of transfers is paid",
+    "partition": "the leader is cut off for some seconds, then any node",
+    "outage": "the backup target is away for longer than the silence",
+    "maintenance": "the live site is stopped for longer than the silence, under a pause",
+}
+STRIKES: Final = DISASTERS | EVENTS | {"voter": "a voter is destroyed with its disk"}

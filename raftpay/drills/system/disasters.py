@@ -9,23 +9,15 @@ import re
 import shutil
 import time
 from collections.abc import Callable, Sequence
-from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
-from raftpay.drills.load import Place
-from raftpay.drills.picture.timeline import Span, longest_gap
-from raftpay.drills.report import Course, Strike
+from raftpay.drills.report import Course
 from raftpay.drills.system import DISASTERS
 from raftpay.drills.system.orders import FLOAT, SUPPLIER
-from raftpay.drills.system.receiver import Receiver, serving
-from raftpay.drills.system.rehearsal import Rehearsal, System
-from raftpay.drills.system.shop import Shop
-from raftpay.drills.system.sites import CLUSTER_ID, PATIENCE_S, Sites, wait_until
+from raftpay.drills.system.rehearsal import Rehearsal, built
+from raftpay.drills.system.sites import PATIENCE_S
 from raftpay.drills.system.verdict import copy_refused, few_commands, left_out, taken_over
-from raftpay.errors import LocalClusterError
 from raftpay.ops.new_cluster import IDENTITY_NAME
 
 # Payments between two events: at least an order of each customer.
@@ -34,39 +26,24 @@ _STEP: Final = (22, 44)
 
 def drill_system(kinds: Sequence[str], seed: int, folder: Path, course: Course, say: Callable[[str], None]) -> None:
     """Build a system in this folder, and let these disasters strike it. It stops after the first that ends wrong."""
-    dice, receiver = random.Random(seed), Receiver()
-    with serving(receiver) as url, closing(Sites(folder, webhook_url=url, secret=receiver.secret)) as sites:
-        course.cluster_id, course.target = CLUSTER_ID, (folder / "backup").as_uri()
-        token, system = sites.build(), System(sites, receiver, course)
-        # A new endpoint begins at the end of the ledger, so nobody may pay before.
-        _wait_sending(sites)
-        gateways = [sites.live.gateway_port, sites.other.gateway_port]
+    dice = random.Random(seed)
+    with built(folder, course) as system:
         for number, kind in enumerate(kinds, start=1):
             say(f"{number}. {kind}: {DISASTERS[kind]}")
-            with Shop(f"{dice.getrandbits(32):08x}", Place(sites.addresses), gateways, token) as shop:
-                now = Rehearsal(system, shop, dice.randint(*_STEP))
-                try:
-                    _strike(kind, now, dice)
-                finally:
-                    course.acks += shop.acks
-                    course.findings += [replace(one, claim=f"{number}. {kind}: {one.claim}") for one in now.findings]
+            with system.rehearsal(f"{number}. {kind}", dice, dice.randint(*_STEP)) as now:
+                now.pay()
+                now.export()
+                with now.strike(kind, now.sites.live.name):
+                    _STORIES[kind](now, dice)
+                    now.check_calm()
             if not all(one.is_good for one in now.findings):
                 break
 
 
-def _strike(kind: str, now: Rehearsal, dice: random.Random) -> None:
-    now.pay()
-    now.export()
-    struck, began_at = now.sites.live.name, time.monotonic()
-    _STORIES[kind](now, dice)
-    now.check_calm()
-    silence = longest_gap(now.shop.acks)
-    lasted = Span(began_at, time.monotonic())
-    now.system.course.strikes.append(Strike(kind, struck, lasted, silence.length_s if silence else 0.0))
-
-
 def _switch_and_back(now: Rehearsal, _: random.Random) -> None:
     sites = now.sites
+    for site in (sites.live, sites.other):
+        site.commands.clear()
     for is_back in (False, True):
         sites.other.run("standby switch", "--yes")
         sites.swap()
@@ -75,14 +52,15 @@ def _switch_and_back(now: Rehearsal, _: random.Random) -> None:
         now.pay()
         if is_back:
             now.judge()
-        sites.make_standby()
+        sites.rejoin()
+    now.findings.append(few_commands(sites.other.commands + sites.live.commands))
 
 
 def _lose_site(now: Rehearsal, dice: random.Random) -> None:
     _promote(now, dice)
     now.judge()
     now.findings.append(few_commands(now.sites.live.commands))
-    now.sites.make_standby()
+    now.sites.rejoin()
 
 
 def _old_site_returns(now: Rehearsal, dice: random.Random) -> None:
@@ -97,7 +75,7 @@ def _old_site_returns(now: Rehearsal, dice: random.Random) -> None:
     now.notice(old, "ledger_closed")
     now.pay()
     now.judge()
-    now.sites.make_standby()
+    now.sites.rejoin()
 
 
 def _promote(now: Rehearsal, dice: random.Random) -> None:
@@ -170,7 +148,7 @@ def _replace_orphan(now: Rehearsal) -> None:
     now.pay()
     now.judge()
     now.notice(now.sites.other, "standby_orphaned")
-    now.sites.make_standby()
+    now.sites.rejoin()
 
 
 def _test_copy(now: Rehearsal, _: random.Random) -> None:
@@ -191,7 +169,7 @@ def _test_copy(now: Rehearsal, _: random.Random) -> None:
 
 def _lose_relay_hosts(now: Rehearsal, _: random.Random) -> None:
     sites = now.sites
-    _wait_sending(sites)
+    sites.wait_sending()
     for site in sorted((sites.live, sites.other), key=lambda site: not site.is_sending()):
         site.kill("relay")
         lost_at = time.monotonic()
@@ -205,11 +183,6 @@ def _lose_relay_hosts(now: Rehearsal, _: random.Random) -> None:
     for site in (sites.live, sites.other):
         sites.start_programs(site)
     now.judge()
-
-
-def _wait_sending(sites: Sites) -> None:
-    if not wait_until(lambda: sites.live.is_sending() or sites.other.is_sending()):
-        raise LocalClusterError(f"no relay sends after {PATIENCE_S:g} s: see the logs in {sites.root}")
 
 
 _STORIES: Final[dict[str, Callable[[Rehearsal, random.Random], None]]] = {

@@ -1,21 +1,26 @@
 """One disaster from its first payment to its verdict: the runbook's steps that disasters share, and their checks."""
 
 import json
+import random
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 import duckdb
+from msgspec.structs import replace
 
 from raftpay.drills.judge import Finding, Line, finding, ledger_size, same_ledger
+from raftpay.drills.load import Place
+from raftpay.drills.picture.timeline import Span, longest_gap
 from raftpay.drills.recovering import nodes_of
-from raftpay.drills.report import Course, Payments
+from raftpay.drills.report import Course, Payments, Strike
 from raftpay.drills.system.orders import CURRENCY, FEES, ISO_PATH, Write
-from raftpay.drills.system.receiver import Receiver
+from raftpay.drills.system.receiver import Receiver, serving
 from raftpay.drills.system.shop import Answer, Shop, understand
-from raftpay.drills.system.sites import PATIENCE_S, Site, Sites, wait_until
+from raftpay.drills.system.sites import CLUSTER_ID, PATIENCE_S, Automation, Site, Sites, wait_until
 from raftpay.drills.system.verdict import Booking, Evidence, agreement, all_listed, lacking, reconciled
 from raftpay.drills.system.web import fetch
 from raftpay.errors import LocalClusterError
@@ -36,10 +41,32 @@ class System:
     course: Course
     told: list[Write] = field(default_factory=list)
     exports: int = 1
+    token: str = ""
 
     @property
     def export_target(self) -> Path:
         return self.sites.root / f"export-{self.exports}"
+
+    @contextmanager
+    def rehearsal(self, title: str, dice: random.Random, step: int, at: Sequence[Site] = ()) -> "Iterator[Rehearsal]":
+        """With a new shop, which uses the gateways of those sites, or both. title: begins its findings."""
+        gateways = [site.gateway_port for site in at or (self.sites.live, self.sites.other)]
+        with Shop(f"{dice.getrandbits(32):08x}", Place(self.sites.addresses), gateways, self.token) as shop:
+            now, lead = Rehearsal(self, shop, step), title and f"{title}: "
+            try:
+                yield now
+            finally:
+                self.course.acks += shop.acks
+                self.course.findings += [replace(one, claim=lead + one.claim) for one in now.findings]
+
+
+@contextmanager
+def built(folder: Path, course: Course, times: Automation | None = None) -> Iterator[System]:
+    """A running system in this folder. times: None for one without a spare, a lease or arming."""
+    receiver = Receiver()
+    with serving(receiver) as url, closing(Sites(folder, webhook_url=url, secret=receiver.secret)) as sites:
+        course.cluster_id, course.target = CLUSTER_ID, (folder / "backup").as_uri()
+        yield System(sites, receiver, course, token=sites.build(times))
 
 
 class Rehearsal:
@@ -57,6 +84,14 @@ class Rehearsal:
         if not self.system.receiver.wait_for(self.last_paid(), PATIENCE_S):
             raise LocalClusterError(f"no webhook told of a payment within {PATIENCE_S:g} s")
 
+    @contextmanager
+    def strike(self, kind: str, whom: str) -> Iterator[None]:
+        """Enter what happens within the context in the report."""
+        began_at, first = time.monotonic(), max(0, len(self.shop.acks) - 1)
+        yield
+        silence, lasted = longest_gap(self.shop.acks[first:]), Span(began_at, time.monotonic())
+        self.system.course.strikes.append(Strike(kind, whom, lasted, silence.length_s if silence else 0.0))
+
     def last_paid(self) -> str:
         return next((one.lines[0].id for one, _ in reversed(self.shop.told) if one.lines and one.path != ISO_PATH), "")
 
@@ -71,29 +106,37 @@ class Rehearsal:
 
     def reconcile(self, disks: Iterable[Path], *options: str) -> list[str]:
         """Bring back what the opened ledger lacks from the old disks, and admit writes. Returns what stays out."""
-        lost, live = self._count_loss(), self.sites.live
+        omitted = self.bring_back(self._notice_loss(), disks, *options)
+        # A caller may repeat any request, and must get its old answer.
+        self._admit(self.told())
+        return omitted
+
+    def bring_back(self, lost: Sequence[Line], disks: Iterable[Path], *options: str) -> list[str]:
+        live = self.sites.live
         done = live.run("reconcile", *(f"--old={disk}" for disk in disks), *options, "--apply", "--yes", "--json")
         listed = json.loads(done.stdout)
         self.findings += reconciled(lost, set(listed["brought_back"]), self._transfers())
-        # A caller may repeat any request, and must get its old answer.
-        self._admit(self._told())
         return [one["id"] for one in listed["omitted"]]
 
     def send_again(self, complete_until_ns: int) -> None:
         """No disk has what was lost: admit writes, and let the shop repeat what it was told after that time."""
-        lost = self._count_loss()
+        lost = self._notice_loss()
         later = [write for write, at_ns in self.shop.told if at_ns > complete_until_ns and not write.is_refused]
         names = {line.id for write in later for line in write.lines}
         self.findings.append(all_listed(lost, names, "came after the time that recover names"))
         self._admit(later)
 
-    def _count_loss(self) -> list[Line]:
-        self._has_lost = True
+    def _notice_loss(self) -> list[Line]:
         if not self.shop.wait_turned_away():
             raise LocalClusterError("the gateways did not refuse writes as `restored` before they were admitted")
         self.notice(self.sites.live, "writes_not_admitted")
-        lost, course = lacking(self._told(), self._transfers()), self.system.course
-        moving = {line for write in self._told() if write.moves for line in write.lines}
+        return self.count_loss()
+
+    def count_loss(self) -> list[Line]:
+        """The shop's payments that the live ledger lacks. They are entered in the report."""
+        self._has_lost = True
+        lost, course = lacking(self.told(), self._transfers()), self.system.course
+        moving = {line for write in self.told() if write.moves for line in write.lines}
         total = course.lost.sums.get(CURRENCY, 0) + sum(line.amount for line in lost if line in moving)
         course.at_risk = course.lost = Payments(course.lost.count + len(lost), {CURRENCY: total})
         last_ns = self.shop.told[-1][1]
@@ -134,9 +177,12 @@ class Rehearsal:
         """End the shop's orders, and compare all four parties."""
         system, live = self.system, self.sites.live
         self.shop.finish()
-        system.told += self._told()
+        system.told += self.told()
         certificate = live.cluster.config.certificate
-        books = check_books(nodes_of(live.cluster), deadline_s=PATIENCE_S, certificate=certificate)
+        nodes = {
+            name: at for name, at in nodes_of(live.cluster).items() if live.cluster.config.node(name).data.exists()
+        }
+        books = check_books(nodes, deadline_s=PATIENCE_S, certificate=certificate)
         transfers = self._transfers()
         self.export()
         for last in transfers[-1:]:
@@ -154,9 +200,9 @@ class Rehearsal:
             same_ledger("the ledger is the same on every node", books, "digest {} at log entry {:,}"),
             finding("no gateway or relay needed a restart", self.sites.died(), "none has ended by itself"),
         ]
-        system.course.ledger = ledger_size(live.addresses[0], certificate)
+        system.course.ledger = ledger_size(live.witness().address, certificate)
 
-    def _told(self) -> list[Write]:
+    def told(self) -> list[Write]:
         return [write for write, _ in self.shop.told]
 
     def _transfers(self) -> list[TransferRecord]:

@@ -13,6 +13,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -33,11 +34,24 @@ PATIENCE_S: Final = 120.0
 # Beside the report, where it outlasts the clusters.
 _TRANSCRIPT_NAME: Final = "commands.log"
 _NODES: Final = ("n1", "n2", "n3")
-_PORTS: Final = 2 * len(_NODES) + 2
+SPARE: Final = "n4"
+_PORTS: Final = 2 * (len(_NODES) + 1) + 2
 # Up to nine nodes share this machine.
 _RAFT: Final = "[raft]\nheartbeat_s = 0.2\nelection_timeout_min_s = 1.0\nelection_timeout_max_s = 2.0\n"
 
 Done = subprocess.CompletedProcess[str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Automation:
+    """The times of a system with a spare and an armed standby."""
+
+    silence_s: float
+    lease_s: float
+    replace_after_s: float
+
+    def __str__(self) -> str:
+        return f"silence {self.silence_s:g} s, lease {self.lease_s:g} s, replacement after {self.replace_after_s:g} s"
 
 
 def wait_until(is_so: Callable[[], object], *, pause_s: float = 0.25, timeout_s: float = PATIENCE_S) -> bool:
@@ -72,7 +86,7 @@ class Site:
     def __init__(self, root: Path, name: str, ports: Sequence[int]) -> None:
         self.root, self.name = root, name
         self.gateway_port, self.relay_port, *self._ports = ports
-        self.addresses = [f"{LOOPBACK}:{port}" for port in self._ports[1::2]]
+        self.addresses = [f"{LOOPBACK}:{port}" for port in self._ports[1::2][: len(_NODES)]]
         self.cluster = LocalCluster(root)
         self._mount = root / f"mount-{name}"
         self.target = (self._mount / "ledger").as_uri()
@@ -103,8 +117,11 @@ class Site:
             )
         return Done(words, process.returncode, out, err)
 
-    def init(self, *options: object, settings: str = "") -> None:
-        """Make the files of the next cluster here, with this site's ports and mount. settings: of the first one."""
+    def init(self, *options: object, settings: str = "", keys: str = "") -> None:
+        """Make the files of the next cluster here, with this site's ports and mount.
+
+        settings, keys: the sections of the first one, and its lines under [cluster].
+        """
         self.cluster.kill_all()
         self.mount()
         folder, ports = next(self._folders), iter(self._ports)
@@ -112,7 +129,7 @@ class Site:
         self.run("init", *options, *nodes, "--metrics-port=0", "--folder", folder)
         text = (folder / CONFIG_NAME).read_text()
         if settings:
-            text = text.replace("[cluster]\n", "[cluster]\nstep_aside = false\n") + settings
+            text = text.replace("[cluster]\n", f"[cluster]\nstep_aside = false\n{keys}") + settings
         text = re.sub(f'"{LOOPBACK}:[0-9]+"', lambda _: f'"{LOOPBACK}:{next(ports)}"', text)
         (folder / CONFIG_NAME).write_text(re.sub('"file://.*"', f'"{self.target}"', text))
         self.cluster = LocalCluster(folder, is_new=bool(settings))
@@ -129,10 +146,14 @@ class Site:
         """Waits for one. Raises LocalClusterError."""
 
         def look() -> NodeStatus | None:
-            answers = filter(None, (self.cluster.probe(name, timeout_s=5) for name in _NODES))
+            answers = filter(None, (self.cluster.probe(name, timeout_s=5) for name in self.cluster.names))
             return next((one for one in answers if one.role == "leader" and one.is_ready), None)
 
         return self.cluster.wait(look, PATIENCE_S, f"no node of {self.name} leads", pause_s=0.25)
+
+    def voters(self) -> set[str]:
+        leader = self.leader()
+        return {leader.name, *(peer.name for peer in leader.peers if peer.is_voter)}
 
     def witness(self, node: str = "") -> Witness:
         """That node, or the leader."""
@@ -152,9 +173,10 @@ class Site:
         if not self._mount.exists():
             self._mount.symlink_to("backup")
 
-    def unmount(self) -> None:
-        """Nothing that is acknowledged from now on reaches the backup."""
-        self.wait_backed_up()
+    def unmount(self, *, waits: bool = True) -> None:
+        """Nothing that is acknowledged from now on reaches the backup. waits: all before it does."""
+        if waits:
+            self.wait_backed_up()
         self._mount.unlink()
 
     def disks(self) -> list[Path]:
@@ -201,13 +223,16 @@ class Sites:
         for site in (self.live, self.other, self.lab):
             site.lose()
 
-    def build(self) -> str:
+    def build(self, times: Automation | None = None) -> str:
         """Set everything up as the guides say. Returns the shop's token."""
         (self.root / "backup" / "ledger").mkdir(parents=True)
         first = self.live
-        first.init(
-            "--cluster", CLUSTER_ID, settings=f'{_RAFT}[backup]\ntarget = "{first.target}"\nkey = "{KEY_NAME}"\n'
-        )
+        settings = f'{_RAFT}[backup]\ntarget = "{first.target}"\nkey = "{KEY_NAME}"\n'
+        if times is None:
+            first.init("--cluster", CLUSTER_ID, settings=settings)
+        else:
+            settings, keys = f"{settings}lease_s = {times.lease_s}\n", f"replace_after_s = {times.replace_after_s}\n"
+            first.init("--cluster", CLUSTER_ID, f"--spare={SPARE}={LOOPBACK}", settings=settings, keys=keys)
         first.run("backup key")
         first.cluster.start()
         first.cluster.wait_ready(timeout_s=PATIENCE_S)
@@ -215,15 +240,35 @@ class Sites:
         accounts.write_text("id,currency\n" + "".join(f"{name},{CURRENCY}\n" for name in (FLOAT, FEES, SUPPLIER)))
         first.run("account load", accounts)
         token = self.grant(SHOP, "--role=payer", f"--accounts={SHOP}:")
-        self.grant("relay", "--role=reader")
+        # A bulk is not to become webhooks.
+        self.grant("relay", "--role=reader", *([f"--accounts={SHOP}:"] if times else []))
         self.start_programs(first)
-        self.make_standby()
+        # A new endpoint begins at the end of the ledger, so nobody may pay before.
+        self.wait_sending()
+        self.clone(self.other)
+        self.start_programs(self.other)
+        if times is not None:
+            self.other.run("standby arm", f"--silence={times.silence_s}", "--admit")
+            if not wait_until(self.is_armed):
+                raise LocalClusterError(f"the spare or the standby is not ready: see the logs in {self.root}")
+        first.commands.clear()
+        self.other.commands.clear()
         return token
+
+    def is_armed(self) -> bool:
+        """Whether the spare and the standby would act."""
+        leader, following = self.live.leader(), self.other.leader().following
+        has_spare = leader.pause is None and any(peer.is_spare and peer.connected for peer in leader.peers)
+        return bool(has_spare and following and following.arming and not following.arming.held_back)
+
+    def wait_sending(self) -> None:
+        if not wait_until(lambda: self.live.is_sending() or self.other.is_sending()):
+            raise LocalClusterError(f"no relay sends after {PATIENCE_S:g} s: see the logs in {self.root}")
 
     def grant(self, name: str, *options: str) -> str:
         """Returns the new token."""
         path = self._tls / f"{name}.token"
-        self.live.run("access add", name, *options, "--output", path)
+        self.live.run("access add", name, *options, "--output", path, is_step=False)
         return path.read_text().strip()
 
     def swap(self) -> None:
@@ -236,8 +281,11 @@ class Sites:
         site.init("--standby-of", first.config_path, "--identity", first.directory / IDENTITY_NAME)
         site.restore(*options)
 
-    def make_standby(self) -> None:
-        self.clone(self.other)
+    def rejoin(self) -> None:
+        """Bring back what is down at the other site, and make it the standby."""
+        self.other.mount()
+        self.other.cluster.start()
+        self.other.run("standby rejoin", "--identity", IDENTITY_NAME)
         self.start_programs(self.other)
 
     def start_programs(self, site: Site) -> None:
