@@ -37,6 +37,7 @@ from raftpay.wire.tls import NodeTls
 if TYPE_CHECKING:
     from raftpay.recovery.live.following import Following
     from raftpay.recovery.live.inheriting import Inheriting
+    from raftpay.recovery.live.promoting import Promoting
     from raftpay.recovery.live.shipping import Shipping
     from raftpay.recovery.live.succession import Fence
 
@@ -73,6 +74,7 @@ class Node:
         self.fence: Fence | None = None
         self.inheriting: Inheriting | None = None
         self.following: Following | None = None
+        self.promoting: Promoting | None = None
         # Only a real node has one.
         self.sampler: Sampler | None = None
         if config.backup is not None:
@@ -82,10 +84,11 @@ class Node:
             self.shipping, self.inheriting = shipping.Shipping(place, name), inheriting.Inheriting(place)
             self.fence = succession.Fence(place, self.shipping)
         if config.standby is not None:
-            from raftpay.recovery.live import following  # noqa: PLC0415
+            from raftpay.recovery.live import following, promoting  # noqa: PLC0415
 
             self.following = following.Following(replica, config.cluster_id, config.standby, parts.outside)
-        protection = Protection(self.shipping, self.fence, self.inheriting, self.following)
+            self.promoting = promoting.Promoting(replica, config.cluster_id, self.following, parts.outside)
+        protection = Protection(self.shipping, self.fence, self.inheriting, self.following, self.promoting)
         self.service = Service(config, name, replica, protection)
         self.front = ClientFront(config.limits, parts.watched(self.service.begin))
         self._opened = opened.pop_all()
@@ -137,6 +140,8 @@ class Node:
             self.fence.start(self.service.group_commit.end)
         if self.following is not None:
             self.following.start()
+        if self.promoting is not None:
+            self.promoting.start(self.service.openings.open_unasked)
 
     def _log_start(self) -> None:
         journal = self.replica.journal
@@ -187,7 +192,7 @@ class Node:
         await self.service.reads.close()
         self.service.group_commit.abandon()
         await self.front.stop()
-        for task in (self.shipping, self.following, self.fence, self.inheriting, self.sampler):
+        for task in (self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.sampler):
             if task is not None:
                 await task.stop()
         await self.replica.stop()

@@ -8,20 +8,23 @@ or a restore either comes first and prevents the decision, or comes second and l
 
 import re
 from collections.abc import Callable
-from typing import Final
+from typing import Annotated, Final
 from zlib import crc32
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from raftpay.config import ClusterConfig
 from raftpay.errors import CorruptionError, StorageError
+from raftpay.operations.relays import Nanoseconds
 from raftpay.recovery.stores.store import Store, open_store
 from raftpay.recovery.timelines import STATES
 
 _NUMBER: Final = re.compile("[0-9]{10}")
 _ATTEMPTS_MAX: Final = 8
+# It goes into the ledger, and onto terminals.
+_Text = Annotated[str, Meta(pattern=r"^[^\x00-\x1f\x7f-\x9f]*\Z", max_length=300)]
 
 
 class Arming(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -35,10 +38,10 @@ class Arming(Struct, frozen=True, kw_only=True, omit_defaults=True):
     origin: int = 0
     silence_s: float = 0.0
     admits: bool = False
-    by: str = ""
-    cancelled_by: str = ""
-    evidence: str = ""
-    paused_until_ns: int = 0
+    by: _Text = ""
+    cancelled_by: _Text = ""
+    evidence: _Text = ""
+    paused_until_ns: Nanoseconds = 0
 
     @property
     def decision(self) -> str:

@@ -31,6 +31,10 @@ def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | No
     return False if command_version >= SETTINGS_VERSION else None
 
 
+def admitting(by: str, lineage: int) -> Act:
+    return Act(by, f"admit lineage {lineage}", SetSetting(_ADMITTED, b"%d" % lineage))
+
+
 class AfterLoss:
     """Each public method carries out the operation of its name."""
 
@@ -38,8 +42,7 @@ class AfterLoss:
         self._ledger, self._machine, self._group_commit = replica.ledger, replica.machine, group_commit
 
     def admit_writes(self, call: Call, _: Request) -> None:
-        lineage = self._machine.epoch.lineage
-        act = Act(call.caller.recorded_name, f"admit lineage {lineage}", SetSetting(_ADMITTED, b"%d" % lineage))
+        act = admitting(call.caller.recorded_name, self._machine.epoch.lineage)
         self._group_commit.submit(call, check_act(act, "`raftpay admit`"), is_single=True)
 
     def replay(self, call: Call, asked: LostEvents) -> None:

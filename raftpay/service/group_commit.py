@@ -8,7 +8,7 @@ its calls.
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -211,11 +211,23 @@ class GroupCommit:
 
         after: in closed books also the present epoch. They stay closed then, and no time passes in them.
         """
+        self._propose([self._timed(call, act, is_single=True)], self._forked(after))
+
+    def turn_unasked(self, acts: Sequence[Act], after: Epoch) -> None:
+        """The same for acts of this node's own. Nobody learns the outcome: look at the epoch."""
+        requests = [check_act(act) for act in acts]
+        with suppress(NotLeaderError, DiskFullError, ClockError):
+            if self._raft.is_ready and all(request.version <= self.version for request in requests):
+                command = build_command(self._time.take(len(acts)), requests, version=self.version)
+                turn = encode_turn(Turn(self._machine.epoch, self._forked(after), command))
+                self._raft.propose_then(turn, lambda _results, _error: self._pump_soon())
+
+    def _forked(self, after: Epoch) -> Epoch:
         is_follower = self._machine.epoch.lineage != self._raft.founding_id
         if is_follower and after.fork is None and self.version >= SETTINGS_VERSION:
             # This is the first event that a standby does not have from its origin.
-            after = replace(after, fork=self._ledger.changes.end)
-        self._propose([self._timed(call, act, is_single=True)], after)
+            return replace(after, fork=self._ledger.changes.end)
+        return after
 
     def record(self, act: Act) -> None:
         """Log an act of this node's own, if it takes writes. Nobody learns the outcome: look at the ledger."""

@@ -10,9 +10,11 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import ClockError, NotCommitted, NotLeaderError, OutcomeUnknown, ProtocolError, Rejected
 from raftpay.ledger import Act
 from raftpay.operations import ArmStandby, EpochInfo, OpenBooks, Opening, Rejoin, Request, TakeOver
+from raftpay.operations.status import AutomaticStep
+from raftpay.replica.automatic import BY, act_of, time_of
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
-from raftpay.service.after_loss import is_admitted
+from raftpay.service.after_loss import admitting, is_admitted
 from raftpay.service.calls import INVALID, UNAVAILABLE, UNKNOWN, Call, Refusals
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.protection import Inherits, Protection, Rejoins
@@ -52,7 +54,7 @@ class Openings:
         protection: Protection,
     ) -> None:
         self._config, self._raft, self._ledger = config, replica.raft, replica.ledger
-        self._machine = replica.machine
+        self._replica, self._machine = replica, replica.machine
         self._group_commit, self._reads, self._refusals = group_commit, reads, refusals
         self._inheriting, self._following = protection.inheriting, protection.following
         self._promoting = protection.promoting
@@ -114,7 +116,7 @@ class Openings:
         return epoch.time if epoch.lineage == self._raft.founding_id else self._ledger.time
 
     def _open(self, call: Call) -> None:
-        epoch, own = self._machine.epoch, self._raft.founding_id
+        epoch = self._machine.epoch
         if epoch.is_open:
             call.answer((self._ledger.time, 0))
             return
@@ -123,10 +125,24 @@ class Openings:
             return
         # Recorded also on clusters without TLS, where it is the only act: it decides what everybody owns.
         act = Act(call.caller.name, f"open epoch {epoch.number}")
+        self._group_commit.turn(call, check_act(act), self._opened())
+
+    def open_unasked(self, evidence: str, admits: bool) -> None:
+        """For a standby that has promoted itself."""
+        epoch, after = self._machine.epoch, self._opened()
+        if epoch.is_open or epoch.heir:
+            return
+        acts = [act_of(self._ledger, AutomaticStep(time_of(self._replica), "take_over", evidence))]
+        # An earlier loss that still waits for an operator is not for this standby to wave through.
+        if admits and after.lineage != epoch.lineage and is_admitted(epoch, self._ledger, self._raft.command_version):
+            acts.append(admitting(BY, after.lineage))
+        self._group_commit.turn_unasked(acts, after)
+
+    def _opened(self) -> Epoch:
+        epoch, own = self._machine.epoch, self._raft.founding_id
         # With the other cluster's last entry nothing is missing.
         lineage = epoch.origin.lineage if epoch.origin is not None and epoch.origin.heir == own else own
-        after = replace(epoch, is_open=True, lineage=lineage, time=self._time())
-        self._group_commit.turn(call, check_act(act), after)
+        return replace(epoch, is_open=True, lineage=lineage, time=self._time())
 
     def take_over(self, call: Call, asked: TakeOver) -> None:
         if not self._raft.is_ready:

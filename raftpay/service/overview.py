@@ -71,7 +71,9 @@ class Overview:
 
     def following(self) -> FollowingInfo | None:
         """How this standby is doing; None if it is none."""
-        return None if self._protection.following is None else self._protection.following.info
+        following, promoting = self._protection.following, self._protection.promoting
+        info = None if following is None else following.info
+        return info if info is None or promoting is None else replace(info, arming=promoting.info)
 
     def client_address(self, name: str) -> str | None:
         """A node's client address: from the cluster file, or else from when it was added."""

@@ -70,10 +70,10 @@ class Shop(Background):
         self._is_admitted = False
         self._may_go_on: Future[None] = Future()
 
-    def rush(self, payments: int) -> None:
+    def rush(self, payments: int, *, at_most_s: float = math.inf) -> None:
         """Make so many payments quickly; the next are under way when this returns. Raises LocalClusterError."""
         self._schedule.set_rate(_RUSH_PER_S)
-        self.wait_for_more(payments)
+        self.wait_for_more(payments, at_most_s=at_most_s)
         self._schedule.set_rate(_WRITES_PER_S)
 
     def wait_turned_away(self) -> bool:

@@ -1,0 +1,252 @@
+"""An armed standby promotes itself. Its leader decides that, in the target (recovery/arming.py), when
+1. every leader of the other cluster has had a lease, so that it stops even if it is only cut off;
+2. this node has read and written the target for the whole silence and two leases, by its monotonic clock, and has seen
+   no new entry. The age of the last block is no evidence: after an outage of the target, a healthy cluster's is old;
+3. the other cluster would have logged something, which it does once it has an account;
+4. this standby has no problem, clients could use it, and all its voters are up;
+5. no pause has been in force meanwhile.
+
+The rest is a promotion like an operator's (following.py), which any later leader finishes. An arming names the
+standby's founding, and that takes over only once.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.errors import ClockError, NotCommitted, OutcomeUnknown, Rejected, StorageError
+from raftpay.ledger.types import SETTINGS_VERSION
+from raftpay.log import log_line
+from raftpay.operations import ArmStandby
+from raftpay.operations.recovery import ArmingInfo
+from raftpay.recovery.arming import Arming, ArmingRecord
+from raftpay.recovery.heirs import Succession
+from raftpay.recovery.live.following import Following
+from raftpay.recovery.live.lanes import Lane, rest
+from raftpay.recovery.live.stretch import GAP_S_MAX, Stretch, overlap_s
+from raftpay.recovery.outside import Outside
+from raftpay.recovery.stores.store import part_name
+from raftpay.replica.automatic import pause_of
+from raftpay.replica.replica import Replica
+from raftpay.times import utc_text
+
+logger = logging.getLogger("raftpay.node")
+
+_INTERVAL_S: Final = 1.0
+_UNARMED_INTERVAL_S: Final = 10.0
+_DECIDED_INTERVAL_S: Final = 0.25
+_LEASES: Final = 2
+
+
+class Promoting:
+    """Lives on the event loop.
+
+    _arming, _leases_s: as last read, which was in _term. _writing: the target has taken writes, and held no pause.
+    _waits_for: why a promotion that is decided has not ended.
+    """
+
+    def __init__(self, replica: Replica, cluster_id: str, following: Following, outside: Outside) -> None:
+        self._replica, self._raft, self._cluster_id = replica, replica.raft, cluster_id
+        self._following, self._clock_ns = following, outside.clock_ns
+        self._now_s = asyncio.get_running_loop().time
+        self._arming, self._leases_s, self._term = Arming(), list[float](), 0
+        self._writing, self._waits_for = Stretch(), ""
+        self._lane = Lane(replica, outside.threads)
+
+    def start(self, open_ledger: Callable[[str, bool], None]) -> None:
+        """open_ledger: proposes that, given the evidence and whether to admit writes."""
+        one_round = partial(self._round, open_ledger)
+        self._lane.begin(self._lane.repeat("the standby could not promote itself", one_round, self._rest))
+
+    async def stop(self) -> None:
+        await self._lane.stop()
+
+    @property
+    def info(self) -> ArmingInfo | None:
+        """None unless this node leads a standby that was armed."""
+        arming = self._arming
+        if not self._raft.is_ready or not self._is_named(arming):
+            return None
+        is_paused = not arming.evidence and not self._obstacle() and bool(self._pause())
+        return ArmingInfo(
+            state="promoting" if arming.evidence else "paused" if is_paused else "armed",
+            by=arming.by,
+            admits=arming.admits,
+            silence_s=self._silence_s(),
+            silent_s=round(self._silent_s(), 1),
+            held_back=self._waits_for if arming.evidence else self._obstacle() or self._pause() or self._blindness(),
+        )
+
+    # ---- arming
+
+    async def arm(self, asked: ArmStandby, by: str) -> None:
+        """Raises Rejected; NotCommitted or OutcomeUnknown if the target does not answer."""
+        own, origin = self._raft.founding_id, self._replica.machine.epoch.origin_id
+        wanted = Arming()
+        if asked.silence_s is not None:
+            await self._check_may_arm()
+            wanted = Arming(standby=own, origin=origin, silence_s=asked.silence_s, admits=asked.admits, by=by)
+
+        def changed(old: Arming) -> Arming:
+            is_kept = (old.evidence and old.origin == origin) or own not in (old.standby, wanted.standby)
+            return old if is_kept else replace(wanted, paused_until_ns=old.paused_until_ns)
+
+        try:
+            before = await self._lane.run(lambda: self._record().change(changed))
+        except StorageError as error:
+            raise OutcomeUnknown(f"the backup target may have stored it: {error}") from error
+        self._arming, self._term = changed(before), 0
+        if before.evidence and before.origin == origin:
+            raise Rejected(f"it is too late: {before.decision}")
+
+    async def _check_may_arm(self) -> None:
+        if self._raft.command_version < SETTINGS_VERSION:
+            raise Rejected(f"all nodes of this standby need command version {SETTINGS_VERSION}: finish its upgrade")
+        try:
+            self._leases_s = await self._lane.run(self._read_leases)
+        except StorageError as error:
+            raise NotCommitted(f"it was not armed: {error}") from error
+        if why := self._problem() or self._no_lease():
+            raise Rejected(f"it was not armed: {why}")
+
+    def _is_named(self, arming: Arming) -> bool:
+        return arming.standby == self._raft.founding_id != 0
+
+    # ---- the conditions
+
+    def _obstacle(self) -> str:
+        """What keeps it from deciding, and needs an operator; or ""."""
+        checks = self._cancelled, self._problem, self._no_lease, self._no_account, self._other_cas, self._voter_down
+        return next(filter(None, (check() for check in checks)), "")
+
+    def _cancelled(self) -> str:
+        by = self._arming.cancelled_by
+        return by and f"`{by}` has disarmed it. If that recovery was given up, run `raftpay standby arm`"
+
+    def _problem(self) -> str:
+        return self._following.problem
+
+    def _no_lease(self) -> str:
+        if min(self._leases_s, default=0.0) > 0:
+            return ""
+        folder = f"end-{self._cluster_id}-{self._replica.machine.epoch.origin_id:x}"
+        return (
+            "the first cluster may run without a lease, and would then go on paying while it is cut off. Set lease_s "
+            f"under [backup] on all its nodes, and restart them. Only then remove {folder}/lease-0 from the target"
+        )
+
+    def _no_account(self) -> str:
+        return "" if self._replica.ledger.account_count else "a ledger without accounts logs nothing, dead or alive"
+
+    def _other_cas(self) -> str:
+        info = self._following.info
+        return "it trusts other CAs than the first cluster" if info is not None and info.has_other_cas else ""
+
+    def _voter_down(self) -> str:
+        down = [peer.name for peer in self._raft.peers() if peer.is_voter and not peer.is_connected]
+        return f"not all its voters are up: start {', '.join(down)}" if down else ""
+
+    def _pause(self) -> str:
+        """By the time on which most of this cluster's clocks agree. A pause also comes with the other cluster's log."""
+        logged = pause_of(self._replica)
+        until_ns = max(self._arming.paused_until_ns, 0 if logged is None else logged.until_ns)
+        with suppress(ClockError):
+            if not until_ns or self._raft.notes.time_ns() >= until_ns:
+                return ""
+        return f"it is paused for maintenance until {utc_text(until_ns)} UTC"
+
+    def _blindness(self) -> str:
+        """Why the silence does not count, for the status."""
+        is_late = 0 < self._now_s() - self._writing.until_s - GAP_S_MAX < float("inf")
+        why = self._lane.problem or ("it is too slow, or does not answer" if is_late else "")
+        return why and f"it cannot use the backup target: {why}"
+
+    def _silence_s(self) -> float:
+        return max(self._arming.silence_s, _LEASES * max(self._leases_s, default=0.0))
+
+    def _silent_s(self) -> float:
+        return overlap_s(self._now_s(), self._following.silence, self._writing)
+
+    # ---- the rounds
+
+    async def _rest(self) -> None:
+        armed_s = _DECIDED_INTERVAL_S if self._arming.evidence else _INTERVAL_S
+        interval_s = armed_s if self._is_named(self._arming) else _UNARMED_INTERVAL_S
+        await rest(interval_s, lambda: self._term != self._raft.term and self._is_due())
+
+    def _is_due(self) -> bool:
+        return self._raft.is_ready and self._following.info is not None
+
+    async def _round(self, open_ledger: Callable[[str, bool], None]) -> None:
+        if not self._is_due():
+            self._writing.end()
+            return
+        began_s, self._term = self._now_s(), self._raft.term
+        try:
+            number, self._arming, self._leases_s = await self._lane.run(self._read)
+            arming = self._arming
+            if not self._is_named(arming) or arming.evidence or self._pause():
+                self._writing.end()
+            else:
+                await self._lane.run(self._write)
+                self._writing.extend(began_s=began_s, now_s=self._now_s())
+        except StorageError:
+            self._writing.end()
+            raise
+        if self._is_due() and self._silent_s() >= self._silence_s() > 0 and not self._obstacle():
+            await self._decide(number, arming)
+        if self._is_named(self._arming) and self._arming.evidence:
+            await self._finish(open_ledger)
+
+    async def _decide(self, number: int, arming: Arming) -> None:
+        """Unless somebody has changed the record since that one."""
+        evidence = (
+            f"no log entry after {self._replica.machine.epoch.index} for {self._silent_s():.0f} s while the backup "
+            f"target worked; lease {max(self._leases_s, default=0.0):g} s; armed by {arming.by}"
+        )
+        decided = replace(arming, evidence=evidence)
+        if await self._lane.run(lambda: self._record().try_follow(number, decided)):
+            log_line(logger, logging.WARNING, "the standby promotes itself", evidence=evidence)
+            self._arming = decided
+
+    async def _finish(self, open_ledger: Callable[[str, bool], None]) -> None:
+        try:
+            await self._following.take_over(accepts_loss=True)
+        except (NotCommitted, OutcomeUnknown, Rejected) as error:
+            self._waits_for = str(error)
+            return
+        self._waits_for = await self._late_leader()
+        if not self._waits_for:
+            open_ledger(self._arming.evidence, self._arming.admits)
+
+    async def _late_leader(self) -> str:
+        """One without a lease may have started between the decision and the claim. Then only its last entry will do."""
+        self._leases_s, origin = await self._lane.run(self._read_leases), self._replica.machine.epoch.origin
+        if not self._no_lease() or (origin is not None and origin.heir):
+            return ""
+        return "the first cluster may run without a lease: stop it, and run `raftpay standby promote --accept-loss`"
+
+    # ---- in the thread
+
+    def _record(self) -> ArmingRecord:
+        return ArmingRecord(self._following.store, self._cluster_id)
+
+    def _read(self) -> tuple[int, Arming, list[float]]:
+        number, arming = self._record().read()
+        return number, arming, self._read_leases() if self._is_named(arming) else []
+
+    def _read_leases(self) -> list[float]:
+        return Succession(self._following.store, self._cluster_id, self._replica.machine.epoch.origin_id).leases_s()
+
+    def _write(self) -> None:
+        """A target that is full or read-only silences a healthy cluster, and answers every read."""
+        store, name = self._following.store, part_name(self._clock_ns(), f"{self._raft.founding_id:x}")
+        store.put_new(name, b"written by an armed standby\n")
+        # Without the right to remove it, it stays until the backup expires.
+        with suppress(StorageError):
+            store.remove(name)

@@ -1,0 +1,112 @@
+"""`raftpay standby rejoin` and `arm`, on two sites of processes."""
+
+import json
+import shutil
+from contextlib import ExitStack
+
+import pytest
+from click.testing import CliRunner
+
+from raftpay.config import render_local
+from raftpay.drills.system.sites import wait_until
+from raftpay.errors import Rejected
+from raftpay.local.cluster import LocalCluster
+from raftpay.local.ports import free_pairs
+from raftpay.operations import Rejoin
+from raftpay.ops.rejoin import Site
+from raftpay.raft.members import encode_members, founding_id
+from raftpay.recovery.keys import make_key_files
+from raftpay.recovery.restoring import first_members
+from raftpay_cli.root import root
+
+
+def run(cluster, words, code=0):
+    done = CliRunner().invoke(root, ["--config", str(cluster.config_path), "--deadline=60", *words.split()])
+    assert code in (None, done.exit_code), done.output
+    return done.stdout if "--json" in words else " ".join(done.output.split())
+
+
+def conditions(cluster):
+    return [one["condition"] for one in json.loads(run(cluster, "status --json", None))["findings"]]
+
+
+def unstarted(folder, cluster_id, settings):
+    folder.mkdir()
+    (folder / "cluster.toml").write_text(render_local(cluster_id=cluster_id, ports=free_pairs(3)) + settings)
+    return LocalCluster(folder)
+
+
+@pytest.fixture
+def sites(tmp_path):
+    """The live cluster, its standby, and one that is yet to be restored."""
+    (tmp_path / "target").mkdir()
+    make_key_files("pay", tmp_path / "key", tmp_path / "identity")
+    url = (tmp_path / "target").as_uri()
+    backup = f'[backup]\ntarget = "{url}"\nkey = "../key"\nlease_s = 30\n'
+    with ExitStack() as opened:
+        east = LocalCluster(tmp_path / "east", settings=backup)
+        opened.callback(east.kill_all)
+        east.start()
+        east.wait_ready()
+        run(east, "account create bank EUR")
+        run(east, f"backup now --to {url}")
+        name = east.config.cluster_id
+        west = unstarted(tmp_path / "west", name, f'{backup}[standby]\nsource = "{url}"\nkey = "../identity"\n')
+        opened.callback(west.kill_all)
+        run(west, f"restore --from {url} --identity {tmp_path}/identity")
+        west.start()
+        Site(west.config, None, 60).wait_following()
+        yield east, west, unstarted(tmp_path / "lab", name, backup)
+
+
+@pytest.mark.long
+def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path):
+    (east, west, lab), identity = sites, tmp_path / "identity"
+    site, rejoin = Site(east.config, None, 60), f"standby rejoin --identity {identity}"
+    assert "has the live ledger" in run(east, rejoin, 2)
+    for step in ("prepare", "commit"):
+        with pytest.raises(Rejected, match="has the live ledger"):
+            site._ask("n1", Rejoin(step))
+    run(west, "standby rejoin", 6)
+
+    # A restore disarms, and a test copy does not.
+    assert "no standby" in run(east, "standby arm", 2)
+    assert "0 s of 60 s" in run(west, "standby arm --silence 20")
+    restore = f"restore --from {east.config.backup.target} --identity {identity}"
+    assert "disarmed" not in run(lab, f"{restore} --copy --into {tmp_path}/copy")
+    assert "disarmed" in run(lab, restore)
+    assert wait_until(lambda: "promotion_held_back" in conditions(west))
+    assert "not armed" in run(west, "standby disarm")
+    run(west, "standby arm")
+
+    run(west, "standby switch --yes")
+    run(west, "account create alice EUR")
+    make_key_files("pay", tmp_path / "other-key", tmp_path / "other")
+    assert "has the live ledger" in run(west, rejoin, 2)
+    assert "Add --identity" in run(east, "standby rejoin", 2)
+    assert "does not belong" in run(east, f"standby rejoin --identity {tmp_path}/other", 2)
+
+    # The command dies after one node has rejoined, and another node crashes.
+    state, members = site.look()["n1"], encode_members(first_members(east.config))
+    site._ask_all(Rejoin("prepare", identity.read_bytes(), state.live, state.index, members))
+    site._ask("n1", Rejoin("commit", live=state.live, founding_id=founding_id(members)))
+    east.kill("n2")
+    east.start_node("n2")
+    nodes = json.loads(run(east, f"{rejoin} --json"))["nodes"].values()
+    assert {one["founding_id"] for one in nodes} == {founding_id(members)}
+    run(west, "reconcile " + " ".join(f"--old {one['aside']}" for one in nodes))
+
+    # A node that loses its disk loses the note too.
+    east.kill("n3")
+    shutil.rmtree(east.config.node("n3").data)
+    east.start_node("n3")
+    assert wait_until(lambda: "standby_uninformed" in conditions(east))
+    run(east, rejoin)
+    run(east, rejoin, 6)
+
+    run(east, "standby switch --yes")
+    run(east, "standby switch --yes", 6)
+    run(west, "standby rejoin")
+    run(east, "transfer bank alice 1.00 --id home")
+    assert wait_until(lambda: "alice" in run(west, "transfer show home --local", None))
+    assert "not armed" in run(west, "standby status")
