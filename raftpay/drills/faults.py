@@ -15,12 +15,12 @@ from typing import Final
 
 from raftpay.config import render_local
 from raftpay.drills import clocks, network
-from raftpay.drills.judge import judge, ledger_size
+from raftpay.drills.judge import finding, judge, ledger_size
 from raftpay.drills.payers import Payers
 from raftpay.drills.picture.timeline import Span, gap_around
 from raftpay.drills.recovering import nodes_of
 from raftpay.drills.report import Course, Strike, payments
-from raftpay.drills.strikes import CLOCKS_VARIABLE, ISOLATED_KINDS, Strikes
+from raftpay.drills.strikes import CLOCKS_VARIABLE, DISK_KINDS, ISOLATED_KINDS, Strikes
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster
 from raftpay.local.ports import free_pairs
 
@@ -56,7 +56,7 @@ def drill_faults(options: FaultsOptions, folder: Path, course: Course, say: Call
         CLOCKS_VARIABLE: str(folder / "clocks"),
     }
     cluster = LocalCluster(folder, is_new=True, environment=environment)
-    with _disks(folder, list(hosts) if "full" in options.kinds else []), cluster:
+    with _disks(folder, list(hosts) if {*DISK_KINDS} & {*options.kinds} else []), cluster:
         cluster.wait_ready()
         course.cluster_id = cluster.config.cluster_id
         with Payers(cluster.addresses) as payers:
@@ -81,6 +81,9 @@ def drill_faults(options: FaultsOptions, folder: Path, course: Course, say: Call
             say(f"{payers.sent:,} payments answered; looking for each of them on every node")
             verdict = judge(nodes_of(cluster), payers)
             course.findings += verdict.findings
+            if "all-full" in options.kinds:
+                said = "also without the leader, and after a restart"
+                course.findings.append(finding("full disks left the ledger readable", strikes.unread, said))
             course.lost = payments(payers, verdict.missing)
             course.ledger = ledger_size(cluster.addresses[0])
         cluster.kill_all()

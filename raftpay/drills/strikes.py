@@ -4,18 +4,19 @@ Which node is hit, and how, comes from a seed; what the machine makes of it does
 """
 
 import contextlib
-import os
 import random
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
+from raftpay.client import Client
 from raftpay.drafts import replacing
 from raftpay.drills.machines import wait_whole
 from raftpay.drills.network import Cuts
 from raftpay.drills.payers import Payers
+from raftpay.errors import ClientError
 from raftpay.local.cluster import LocalCluster, NodeState
 
 KINDS: Final = {
@@ -26,26 +27,33 @@ KINDS: Final = {
     "clock": "a node's clock jumps by up to 400 days, and back",
     "cut": "a node's network fails: wholly, in one direction, or for short moments",
     "full": "a node's disk is full to the last byte",
+    "all-full": "all disks are full; reads must go on, also without the leader and after a restart of all nodes",
 }
 # Those that take a network or disks of one's own.
-ISOLATED_KINDS: Final = ("cut", "full")
+DISK_KINDS: Final = ("full", "all-full")
+ISOLATED_KINDS: Final = ("cut", *DISK_KINDS)
 CLOCKS_VARIABLE: Final = "RAFTPAY_DRILL_CLOCKS"
 # Long enough to be felt.
 _LASTS_S: Final = (0.2, 2.5)
 # What makes a node want room: some megabytes of journal. Where it is the leader it will not come so far.
 _PAID_WHILE_FULL: Final = 30_000
 _FULL_LASTS_MAX_S: Final = 6.0
+_FILL_TIMEOUT_S: Final = 120.0
 _REBUILD_TIMEOUT_S: Final = 150.0
 
 
 class Strikes:
-    """Breaks things and mends them. clocks: the folder from which the nodes learn how wrong their clocks are."""
+    """Breaks things and mends them. clocks: the folder from which the nodes learn how wrong their clocks are.
+
+    unread: the moments at which full disks kept the ledger from being read.
+    """
 
     def __init__(
         self, cluster: LocalCluster, payers: Payers, dice: random.Random, *, hosts: dict[str, str], clocks: Path
     ) -> None:
         self._cluster, self._payers, self._dice = cluster, payers, dice
         self._cuts, self._clocks = Cuts(hosts), clocks
+        self.unread: list[str] = []
 
     def strike(self, kind: str) -> str:
         """Strike, let it last for a while, and mend it. Returns whom it hit. Half of the time that is the leader."""
@@ -59,9 +67,12 @@ class Strikes:
             "clock": self._shift_clock,
             "cut": self._cut,
             "full": self._fill,
+            "all-full": self._fill_all,
         }[kind]
         act(victim)
-        return "all nodes" if kind == "blackout" else f"{victim}, the leader" if victim == leader else victim
+        if kind in ("blackout", "all-full"):
+            return "all nodes"
+        return f"{victim}, the leader" if victim == leader else victim
 
     def _last(self) -> None:
         time.sleep(self._dice.uniform(*_LASTS_S))
@@ -132,23 +143,64 @@ class Strikes:
             time.sleep(self._dice.uniform(0.01, 0.1))
 
     def _fill(self, victim: str) -> None:
-        filler = self._cluster.config.node(victim).data.parent / "filler"
-        with _filled(filler):
+        with self._filled([victim]):
             self._payers.wait_for_more(_PAID_WHILE_FULL, at_most_s=_FULL_LASTS_MAX_S)
         # A node that met an error which leaves its disk in doubt has stopped itself, as it should.
         if self._cluster.state(victim) is NodeState.DIED:
             self._start(victim)
 
+    def _fill_all(self, _victim: str) -> None:
+        cluster = self._cluster
+        with self._filled(cluster.names):
+            leader = cluster.wait(self._refusing, _FILL_TIMEOUT_S, "no leader says that disks are full", pause_s=0.1)
+            self._read("once they were full")
+            cluster.kill(leader)
+            self._read("without the leader")
+            for name in cluster.names:
+                if name != leader:
+                    cluster.kill(name)
+            for name in cluster.names:
+                self._top_up(name)
+                cluster.start_node(name)
+            self._read("after a restart")
+        cluster.wait_ready()
 
-@contextlib.contextmanager
-def _filled(filler: Path) -> Iterator[None]:
-    """Leave no byte on the disk of this file, though the node gives up its own reserve when it must."""
-    with filler.open("ab", buffering=0) as file:
-        for size_bytes in (1 << 16, 1):
-            with contextlib.suppress(OSError):
-                while True:
-                    file.write(bytes(size_bytes))
-    try:
-        yield
-    finally:
-        os.unlink(filler)
+    def _refusing(self) -> str | None:
+        """The leader, once it refuses writes because of several disks. A snapshot may have freed some journal."""
+        for name in self._cluster.names:
+            self._top_up(name)
+            status = self._cluster.probe(name)
+            if status and "are full" in status.refusal and status.applied_index == status.last_index:
+                return name
+        return None
+
+    def _read(self, when: str) -> None:
+        try:
+            with Client(self._cluster.addresses) as client:
+                if not all(client.lookup_accounts(self._payers.accounts)):
+                    self.unread.append(f"{when}: an account is missing")
+        except ClientError as error:
+            self.unread.append(f"{when}: {error}")
+
+    @contextlib.contextmanager
+    def _filled(self, names: Sequence[str]) -> Iterator[None]:
+        try:
+            for name in names:
+                self._top_up(name)
+            yield
+        finally:
+            for name in names:
+                self._filler(name).unlink(missing_ok=True)
+
+    def _top_up(self, name: str) -> None:
+        """Leave no byte on the node's own file system."""
+        with self._filler(name).open("ab", buffering=0) as file:
+            for size_bytes in (1 << 16, 1):
+                with contextlib.suppress(OSError):
+                    while True:
+                        file.write(bytes(size_bytes))
+
+    def _filler(self, name: str) -> Path:
+        disk = self._cluster.config.node(name).data.parent
+        assert disk.is_mount(), f"{disk} is not a file system of the drill's"
+        return disk / "filler"

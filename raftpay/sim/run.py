@@ -16,7 +16,7 @@ from typing import Final
 
 from raftpay.raft.determinism import clock_replaced
 from raftpay.recovery.threads import one_by_one
-from raftpay.sim import clocks, scrubs, wires
+from raftpay.sim import clocks, full_disks, scrubs, wires
 from raftpay.sim.acts import Acts
 from raftpay.sim.backups import Vault
 from raftpay.sim.cluster import SimCluster
@@ -174,6 +174,7 @@ class Simulation:
         self._pass_time(FAULTS_MAX_S, lambda: self.workload.is_done)
         self.workload.close()
         self._recover()
+        self._fill_all_disks()
         self._go_on()
         self._finish_reading()
         with one_by_one():
@@ -279,6 +280,18 @@ class Simulation:
         if not (self.trials.is_done and self._is_level()):
             what = self.cluster.states() if self.trials.is_done else "a test copy does not take payments"
             raise self.trace.violated("liveness", f"after the check of the backup: {what}")
+
+    def _fill_all_disks(self) -> None:
+        is_well = not self.standby.is_used and all(member.is_sound for member in self.cluster.present())
+        if not (is_well and "full" in self.plan.kinds and full_disks.is_drawn(self.plan.seed)):
+            return
+        act = full_disks.AllDisksFull(self.plan.seed, self.cluster)
+        try:
+            self._pass_time(self.schedule.now_s + full_disks.LASTS_S_MAX, lambda: act.is_done and self._is_level())
+        finally:
+            act.program.loop.die()
+        if not (act.is_done and self._is_level()):
+            raise self.trace.violated("liveness", f"after all disks were full: {self.cluster.states()}")
 
     def _finish_reading(self) -> None:
         if (reader := self.workload.reader) is not None:
