@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -164,7 +163,7 @@ def status(settings: Settings, url: str, identity: Path | None) -> int:
             behind_s=behind_s.get(history.founding_id),
             oldest_ns=history.first_ns,
             newest_ns=history.last_ns,
-            verified_ns=backups.verified_ns(history),
+            verified_ns=backups.verified_ns(history.cluster_id, history.founding_id),
             size_bytes=sum(backups.sizes(history).values()),
             gaps=history.gaps,
         )
@@ -232,14 +231,15 @@ def _problem(backups: Backups, history: History, *, is_all: bool) -> str:
             pass
         if is_all:
             backups.read_all(history)
-        # `backup status` shows it. Whoever verifies may have no right to write.
-        with suppress(StorageError):
-            backups.note_verified(history, history.end)
-        return ""
     except DiskFullError:
         raise
     except (StorageError, Rejected) as error:
         return str(error)
+    try:
+        backups.note_verified(history, history.end)
+    except StorageError as error:
+        say(f"This test could not be noted in the backup, so `backup status` and the alert will not count it: {error}")
+    return ""
 
 
 def _value(history: History) -> dict[str, str | int]:

@@ -53,6 +53,7 @@ _HASH: Final = "[0-9a-f]{64}"
 _STATE: Final = re.compile(rf"v\.([a-z0-9-]+)\.([0-9a-f]+)\.[0-9]{{20}}-{_HASH}")
 _OLD_STATE: Final = re.compile(_HASH)
 _SNAPSHOT: Final = re.compile(rf"[0-9]+-[0-9]+-{_HASH}(\.{_HASH})?")
+_AHEAD_NS_MAX: Final = 3600 * 10**9
 _VERIFIED: Final = re.compile("([0-9]{20})-[0-9]+")
 _RECIPIENT: Final = re.compile(f"age1[0-9a-z]{{58}}|{_NO_KEY}".encode())
 
@@ -195,12 +196,14 @@ class Backups:
 
     def note_verified(self, history: History, index: int) -> None:
         """Remember that the ledger up to that entry was rebuilt just now."""
-        self.store.put_new(f"{_verified(history)}/{self.clock_ns():020d}-{index}", b"")
+        folder = _verified(history.cluster_id, history.founding_id)
+        self.store.put_new(f"{folder}/{self.clock_ns():020d}-{index}", b"")
 
-    def verified_ns(self, history: History) -> int:
-        """When the ledger was rebuilt last; 0 for never."""
-        found = map(_VERIFIED.fullmatch, self.store.list(_verified(history)))
-        return max((int(name[1]) for name in found if name is not None), default=0)
+    def verified_ns(self, cluster_id: str, founding_id: int) -> int:
+        """When the ledger was rebuilt last; 0 for never. A note from a clock that is far ahead does not count."""
+        found = map(_VERIFIED.fullmatch, self.store.list(_verified(cluster_id, founding_id)))
+        latest_ns = self.clock_ns() + _AHEAD_NS_MAX
+        return max((int(name[1]) for name in found if name is not None and int(name[1]) < latest_ns), default=0)
 
     def states(self) -> list[SavedState]:
         """Those of all clusters that can be read, in the order in which they were taken. Raises FormatVersionError."""
@@ -309,8 +312,8 @@ def _forked(index: int, name: str) -> CorruptionError:
     )
 
 
-def _verified(history: History) -> str:
-    return f"verified-{history.cluster_id}-{history.founding_id:x}"
+def _verified(cluster_id: str, founding_id: int) -> str:
+    return f"verified-{cluster_id}-{founding_id:x}"
 
 
 def snapshots_folder(cluster_id: str, founding_id: int) -> str:
