@@ -201,6 +201,14 @@ groups:
         annotations:
           summary: "An fsync takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#slow_disk"
+      - alert: RaftpayDiskFull
+        expr: >-
+          raftpay_condition{condition="disk_full"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the disk of {{ $labels.instance }} is full"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#disk_full"
       - alert: RaftpayDiskFilling
         expr: >-
           raftpay_disk_free_bytes < 0.1 * raftpay_disk_bytes or predict_linear(raftpay_disk_free_bytes[1h], 6 * 3600) <

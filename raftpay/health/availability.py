@@ -98,6 +98,8 @@ def _no_quorum(moment: Moment, down: list[Observed], *, has_majority: bool) -> F
     advice = ""
     if waits and (has_data or empty == len(statuses)):
         advice = f"A node says: {waits[0]}."
+    elif has_data and (full := [status.name for status in statuses if status.is_disk_full]):
+        advice = f"If no election ends within seconds, free disk space on {', '.join(full)}: a reserve may be used up."
     elif has_data:
         advice = (
             "A majority is up, so an election should end within seconds. If it does not, the nodes cannot reach each "

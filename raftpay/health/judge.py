@@ -108,7 +108,8 @@ def _without_gaps(nodes: Sequence[Observed], times: Sequence[float]) -> list[flo
 
 
 def _summary(moment: Moment, findings: Sequence[Finding], pending: Sequence[Finding]) -> str:
-    titles = [one.title for one in findings]
+    are_disks_named = any((one.condition, one.cause) == ("payments_refused", Cause.DISK_FILLING) for one in findings)
+    titles = [one.title for one in findings if not (are_disks_named and one.condition == "disk_full")]
     if len(titles) > 3:
         titles[2:] = [f"there are {len(titles) - 2} more findings"]
     listed = ", and ".join(filter(None, [", ".join(titles[:-1]), *titles[-1:]]))

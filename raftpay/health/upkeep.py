@@ -1,16 +1,19 @@
 """Rules about what runs out or wears out: disk, memory, clocks, the backup, files and certificates."""
 
+import re
 from collections.abc import Callable, Iterator
 from itertools import pairwise
 from typing import Final
 
 from raftpay.health import BACKUP_BEHIND_S_MAX, backup_problem
-from raftpay.health.conditions import CLOCK_OFF_S_MAX, CONDITIONS, finding
-from raftpay.health.findings import Finding, size, span
+from raftpay.health.conditions import CLOCK_OFF_S_MAX, finding
+from raftpay.health.findings import Cause, Finding, size, span
 from raftpay.health.observed import Moment, Observed, typical
 from raftpay.indicators import Sample
 from raftpay.wire.tls import EXPIRY_WARNING_S as EXPIRY_WARNING_S
 
+# The start of a leader's refusal. Releases before 0.4 say "its disk is full".
+_FULL_DISKS: Final = re.compile("the disks? of .+? (is|are) full")
 _DISK_FREE_BYTES_MIN: Final = 32e6
 # Below both, a volume is nearly full.
 _DISK_LOW_SHARE, _DISK_LOW_BYTES = 0.05, 5e9
@@ -36,9 +39,10 @@ def _steady_rise(moment: Moment, node: Observed, seconds: float, level: Callable
 def disks(moment: Moment) -> Iterator[Finding]:
     for node in moment.nodes:
         sample, status = moment.latest(node), moment.status(node)
-        is_full = status is not None and "disk is full" in status.refusal and node is moment.leader
+        refusal = status.refusal if status is not None and node is moment.leader else ""
+        said = _FULL_DISKS.match(refusal.replace("its disk", f"the disk of {node.name}"))
         free, total = (None, None) if sample is None else (sample.disk_free_bytes, sample.disk_bytes)
-        evidence, why, since_s = "It refuses writes.", "the node reports a full disk" if is_full else "", None
+        evidence, why, since_s = "", "", None
         if free is not None and total:
             evidence = f"{size(free)} of {size(total)} are free."
             low = max(min(_DISK_FREE_BYTES_MIN, total / 4), min(total * _DISK_LOW_SHARE, _DISK_LOW_BYTES))
@@ -51,18 +55,20 @@ def disks(moment: Moment) -> Iterator[Finding]:
             if free < low:
                 why = f"less than {size(low)} free"
             since_s = since_s or _low_since(moment, node, "disk_free_bytes", low)
-        if is_full:
-            title, row = f"the disk of {node.name} is full", CONDITIONS["disk_filling"]
+        if said:
             yield finding(
                 "payments_refused",
                 node.name,
-                evidence,
+                f"{node.name} leads, and refuses writes. Reads go on.",
                 since_s=since_s,
-                why=[why],
-                title=title,
-                advice=row.advice,
-                cause=row.cause,
+                why=["the leader reports it"],
+                title=said[0],
+                advice="Payments resume by themselves once a majority of the nodes has room.",
+                cause=Cause.DISK_FILLING,
             )
+        if status is not None and status.is_disk_full:
+            evidence = f"There is no room in {status.data_directory}. {evidence}".strip()
+            yield finding("disk_full", node.name, evidence, since_s=since_s, why=["the node reports it"])
         elif why:
             yield finding("disk_filling", node.name, evidence, since_s=since_s, why=[why])
 

@@ -2,7 +2,7 @@
 
 It must hold that
 1. writes end in a refusal that names the disks;
-2. reads are answered, also without the leader, and after all machines have lost power;
+2. reads are answered, also without the leader, and after all nodes have restarted;
 3. a write succeeds once there is room, without a restart.
 
 history.py checks these answers and refusals like all others. Called by run.py.
@@ -51,16 +51,20 @@ class AllDisksFull:
             member.disk.capacity_bytes -= member.disk.free_bytes()
             self._schedule.after(_NEIGHBOUR_EVERY_S, self._fill, member)
 
+    def _kill(self, member: SimNode) -> None:
+        member.is_off = True
+        member.end(why="killed, all disks are full")
+
     async def _run(self) -> None:
         await asyncio.gather(*(self._write_until_refused() for _ in range(3)))
         await self._read("after the disks filled")
         if len(self._members) > 2 and (leader := leader_of(self._members)) is not None:
-            leader.is_off = True
-            self._schedule.after(0.0, lambda: leader.end(why="killed, all disks are full"))
+            self._schedule.after(0.0, self._kill, leader)
             await self._read("without the leader")
-        self._schedule.after(0.0, self._cluster.switch_off)
+        for member in self._members:
+            self._schedule.after(0.0, self._kill, member)
         self._schedule.after(0.1, self._cluster.switch_on)
-        await self._read("after a blackout")
+        await self._read("after a restart")
         await self._write_until_refused()
         self._has_room = True
         await self._write(_PATIENCE_S)

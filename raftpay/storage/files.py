@@ -10,7 +10,7 @@ from typing import Final
 
 from raftpay.errors import DiskFullError, StorageError
 from raftpay.storage.background import Steps
-from raftpay.storage.disk import PAGE_BYTES, Disk
+from raftpay.storage.disk import Disk
 from raftpay.storage.reserve import release, reserved_bytes
 
 _PART_BYTES: Final = 1 << 20
@@ -34,7 +34,7 @@ def write_file(disk: Disk, name: str, parts: Iterable[bytes]) -> Steps:
 
 def save_durably(disk: Disk, name: str, data: bytes) -> None:
     """As `write_file`, at once, and if need be with the room of the reserve."""
-    piece_bytes = PAGE_BYTES
+    piece_bytes = len(data) + 1
     while True:
         try:
             finish(_write_temporary(disk, name, [data]))

@@ -3,7 +3,7 @@
 1. An ordinary segment is made only while the reserve is complete.
 2. Without space for one the disk is full, and the journal goes on in small segments out of the reserve. Its owner must
    then append only what cannot wait (raft/full_disks.py).
-3. The last eighth of the reserve is left to the hard state.
+3. The last quarter of the reserve is left to the hard state.
 """
 
 from contextlib import suppress
@@ -44,7 +44,7 @@ class Room:
             return self._ordinary(name, max(size, size_min))
         self.is_full = True
         released = size = max(size_min, min(size, self._reserve_bytes // _SEGMENTS_PER_RESERVE))
-        while reserve.reserved_bytes(self._disk) - released >= self._reserve_bytes // 8:
+        while reserve.reserved_bytes(self._disk) - released >= self._reserve_bytes // 4:
             reserve.release(self._disk, released)
             preparation = self._disk.prepare(name, size, is_filled=False)
             with suppress(DiskFullError):

@@ -89,6 +89,7 @@ REPORTED = [
     ("entry_failed", 0, lambda s: s.says("n2", failed_entry="entry 5 raised KeyError")),
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its lease has ended")),
     ("payments_refused", 3, lambda s: s.says("n1", refusal="its disk is full")),
+    ("disk_full", 0, lambda s: s.says("n2", is_disk_full=True)),
     ("ledger_closed", 3, lambda s: s.says(ALL, epoch=EpochInfo(is_open=False, is_ended=True))),
     ("ledger_unopened", 0, lambda s: s.says(ALL, epoch=CLOSED)),
     ("writes_not_admitted", 0, lambda s: s.says(ALL, epoch=EpochInfo(2, is_admitted=False))),
@@ -151,6 +152,15 @@ def test_what_the_nodes_report_is_one_finding_with_its_exit_code(condition, exit
     found = [(one.condition, CONDITIONS[one.condition].exit_code) for one in make(Story()).diagnosis().findings]
 
     assert found == ([(condition, exit_code)] if condition else [])
+
+
+def test_full_disks_are_named_and_the_network_is_not_blamed():
+    story = Story().says("n2 n3", is_disk_full=True).says("n1", refusal="the disks of n2 and n3 are full. Free some")
+
+    assert story.diagnosis().summary == "Payments have stopped: the disks of n2 and n3 are full."
+
+    story.change(ALL, is_leader=False, has_leader=False).says(ALL, is_ready=False, leader=None, is_disk_full=True)
+    assert "free disk space on n1, n2, n3" in story.diagnosis().findings[0].advice
 
 
 def test_every_condition_has_a_case():

@@ -2,10 +2,10 @@
 
 import pytest
 
-from raftpay.raft.full_disks import FullDisks
 from raftpay.sim import full_disks
 from raftpay.sim.run import Plan, simulate
 from raftpay.sim.story import LEASE_S, Story
+from raftpay.storage.room import Room
 
 
 @pytest.fixture(autouse=True)
@@ -21,9 +21,13 @@ def test_the_ledger_stays_readable_and_payments_resume(nodes, story) -> None:
     assert outcome.counts.restarts == nodes
 
 
-def test_a_leader_that_lets_payments_use_up_the_reserves_is_found(monkeypatch) -> None:
-    monkeypatch.setattr(FullDisks, "blocking", [])
+def test_a_journal_that_cannot_use_its_reserve_is_found(monkeypatch) -> None:
+    def take(room, name, size, *, size_min):
+        room.is_full = True
+        return room._ordinary(name, max(size, size_min))
+
+    monkeypatch.setattr(Room, "take", take)
 
     outcomes = (simulate(Plan(seed, requests=20, kinds=("full",), only=())) for seed in range(1, 9))
 
-    assert any(outcome.violation in ("full disks leave the ledger readable", "liveness") for outcome in outcomes)
+    assert any(outcome.violation == "full disks leave the ledger readable" for outcome in outcomes)

@@ -151,11 +151,11 @@ def test_on_a_full_disk_the_reserve_is_given_up_for_it() -> None:
     state.save(3, "n1")
 
     assert opened(disk).voted_for == "n1"
-    assert not disk.exists("reserve")
+    assert 0 < disk.open("reserve").size() < TINY.reserve_bytes
     disk.capacity_bytes = 1 << 30
     for index in range(1, 60):
         journal.append(index, 3, bytes(100))
-    assert disk.exists("reserve")
+    assert disk.open("reserve").size() == TINY.reserve_bytes
 
 
 def test_without_room_nothing_changes_and_it_may_be_tried_again() -> None:
