@@ -97,6 +97,7 @@ CASES: Final = [
     _shop("account_balances", "", lambda: [{"account_id": "shop:b", "limit": FULL}]),
     _shop("balance_at", "", lambda: ["shop:0", TIME_MAX]),
     _shop("query_transfers", "no match", lambda: [{"metadata": MOST | {"f": "other"}, "limit": FULL}]),
+    _shop("open_holds", "", lambda: [{"limit": FULL}]),
     _shop("list_accounts", "", lambda: [{"prefix": "shop:", "metadata": MOST, "limit": FULL}]),
     Case("packed_changes", "a chain of 64 MB", lambda: [_before_chain[-1], FULL]),
     _shop("changes", "a chain of 64 MB", lambda: [_before_chain[-1], FULL]),

@@ -14,7 +14,7 @@ from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.config import name_complaint
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.ledger.rules.forms import is_id
-from raftpay.ledger.types import Right
+from raftpay.ledger.types import ExtraRight, Right
 from raftpay.operations import AccessInfo, Role
 from raftpay.storage.owners import inherit_owner
 from raftpay_cli.command import Group, pass_settings
@@ -55,6 +55,13 @@ def list_access(settings: Settings) -> int:
     "the metadata of its accounts. May be repeated.",
 )
 @click.option(
+    "--with",
+    "extra",
+    type=click.Choice(get_args(ExtraRight)),
+    multiple=True,
+    help="Add a right to a payer for all accounts: to send transfers that no limit or freeze declines (force).",
+)
+@click.option(
     "--output",
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
@@ -62,7 +69,14 @@ def list_access(settings: Settings) -> int:
 )
 @pass_settings
 def add(
-    settings: Settings, name: str, role: str, accounts: str | None, output: Path | None, *, without: tuple[Right, ...]
+    settings: Settings,
+    name: str,
+    role: str,
+    accounts: str | None,
+    output: Path | None,
+    *,
+    without: tuple[Right, ...],
+    extra: tuple[ExtraRight, ...],
 ) -> int:
     """Give NAME, a person or a program, a role, and print its token. Nobody else keeps the token.
 
@@ -82,6 +96,8 @@ def add(
         )
     if without and (role != "payer" or not accounts):
         raise click.UsageError("--without needs --role payer and --accounts")
+    if extra and (role != "payer" or accounts):
+        raise click.UsageError("--with force needs --role payer without --accounts: a forced debit can make money")
     token = new_token(name)
     value = {"name": name, "role": role, "token": token}
     if output is not None:
@@ -90,7 +106,9 @@ def add(
         raise ConfigError(f"the token could not be written ({reason(problem)}). Nobody was given access: try again")
     try:
         with open_client(settings) as client:
-            client.add_access(name, Role(role), accounts=accounts or ALL_ACCOUNTS, without=without, token=token)
+            client.add_access(
+                name, Role(role), accounts=accounts or ALL_ACCOUNTS, without=without, extra=extra, token=token
+            )
     except (ConfigError, NotCommitted, Rejected):
         if output is not None:
             output.unlink()
@@ -155,5 +173,5 @@ def _table(found: list[AccessInfo]) -> Table:
     shown = table("name", "role", "accounts", whole=["name"])
     for entry in found:
         role = ", without ".join((entry.role or "none (revoked)", *entry.without))
-        shown.add_row(entry.name, role, entry.accounts and f"{entry.accounts}…")
+        shown.add_row(entry.name, ", with ".join((role, *entry.extra)), entry.accounts and f"{entry.accounts}…")
     return shown

@@ -15,7 +15,7 @@ from raftpay.client.ids import ALL_ACCOUNTS, new_token
 from raftpay.client.options import Aim, How
 from raftpay.errors import Rejected
 from raftpay.indicators import Samples
-from raftpay.ledger.types import Right, Step
+from raftpay.ledger.types import ExtraRight, Right, Step
 from raftpay.operations import (
     AccessInfo,
     LostEvents,
@@ -139,6 +139,7 @@ class Admin(Core):
         *,
         accounts: str = ALL_ACCOUNTS,
         without: Sequence[Right] = (),
+        extra: Sequence[ExtraRight] = (),
         token: str = "",
         deadline_s: float | None = None,
     ) -> str:
@@ -147,6 +148,7 @@ class Admin(Core):
         accounts: limits the role to accounts whose ids begin with this. Leave it out for all accounts: "" is refused.
         without: rights to withhold from such a payer: "capture" (to post or void holds in its favour), "metadata" (to
             change that of its accounts).
+        extra: rights to add to a payer for all accounts: "force" (to send FORCED transfers).
         token: one from `raftpay.client.ids.new_token`, if you want to store it before it becomes valid.
 
         Raises Rejected if the name has or had access. After OutcomeUnknown, remove the name and choose another.
@@ -157,7 +159,8 @@ class Admin(Core):
             raise invalid("accounts", f"found {accounts!r}, expected the start of account ids; leave it out for all")
         token = token or new_token(name)
         sent = name, role, hashlib.sha256(token.encode()).digest(), accounts
-        request = rows.NarrowAccess(*sent, (*without,)) if without else cast(rows.NarrowAccess, rows.NewAccess(*sent))
+        rights = (*without,), (*extra,)
+        request = rows.NarrowAccess(*sent, *rights) if any(rights) else cast(rows.NarrowAccess, rows.NewAccess(*sent))
         _, number = await self._ask(Operations.add_access, request, deadline_s=deadline_s)
         check_known(ACCESS_RESULTS, bytes([number]))
         result = ACCESS_RESULTS.members[number]

@@ -5,10 +5,10 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from raftpay.ledger import AccountQuery, AccountsQuery, Page, TransferQuery
+from raftpay.ledger import AccountQuery, AccountsQuery, HoldsQuery, Page, TransferQuery
 
 Item = TypeVar("Item")
-Query = AccountQuery | AccountsQuery | TransferQuery
+Query = AccountQuery | AccountsQuery | HoldsQuery | TransferQuery
 
 
 def items_of(fetch: Callable[..., Page[Item]], query: Query, how: Mapping[str, object]) -> Iterator[Item]:

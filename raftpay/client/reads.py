@@ -21,6 +21,7 @@ from raftpay.ledger import (
     BalanceRecord,
     Change,
     ChangePage,
+    HoldsQuery,
     Page,
     TransactionRecord,
     TransferQuery,
@@ -78,6 +79,10 @@ class Reads(Core):
         """
         return await self._ask(Operations.query_transfers, rows.OfTransfers(query), **how)
 
+    async def open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> Page[TransferRecord]:
+        """Return one page of the open holds, at most 256. `iter_open_holds` returns them all."""
+        return await self._ask(Operations.open_holds, rows.OfHolds(query), **how)
+
     async def list_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Page[AccountRecord]:
         """Return one page of the accounts, in order of creation. `iter_accounts` returns them all."""
         return await self._ask(Operations.list_accounts, rows.OfAccounts(query), **how)
@@ -93,6 +98,10 @@ class Reads(Core):
     def iter_transfers(self, query: TransferQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
         """Yield all transfers that match the query, page by page. Use this to search, as a page can be empty."""
         return async_items_of(self.query_transfers, query, how)
+
+    def iter_open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> AsyncIterator[TransferRecord]:
+        """Yield all open holds, page by page. One that is adjusted or partly captured meanwhile may come twice."""
+        return async_items_of(self.open_holds, query, how)
 
     def iter_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> AsyncIterator[AccountRecord]:
         """Yield all accounts that match the query, in order of creation, page by page."""

@@ -30,6 +30,7 @@ from raftpay.ledger import (
     Change,
     CreateAccountResult,
     CreateTransferResult,
+    HoldsQuery,
     Transaction,
     Transfer,
     TransferQuery,
@@ -201,6 +202,10 @@ class Client:
         """Yield all transfers that match the query, page by page. Use this to search, as a page can be empty."""
         return items_of(self.query_transfers, query, how)
 
+    def iter_open_holds(self, query: HoldsQuery, **how: Unpack[How]) -> Iterator[TransferRecord]:
+        """Yield all open holds, page by page. One that is adjusted or partly captured meanwhile may come twice."""
+        return items_of(self.open_holds, query, how)
+
     def iter_accounts(self, query: AccountsQuery, **how: Unpack[How]) -> Iterator[AccountRecord]:
         """Yield all accounts that match the query, in order of creation, page by page."""
         return items_of(self.list_accounts, query, how)
@@ -233,6 +238,7 @@ class Client:
     account_balances = _blocking(AsyncClient.account_balances)
     balance_at = _blocking(AsyncClient.balance_at)
     query_transfers = _blocking(AsyncClient.query_transfers)
+    open_holds = _blocking(AsyncClient.open_holds)
     list_accounts = _blocking(AsyncClient.list_accounts)
     trial_balance = _blocking(AsyncClient.trial_balance)
     state_digest = _blocking(AsyncClient.state_digest)

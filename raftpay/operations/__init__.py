@@ -23,6 +23,7 @@ from raftpay.ledger import (
     BalanceRecord,
     ChangePage,
     CurrencyTotals,
+    HoldsQuery,
     OperatorAction,
     Page,
     Receipt,
@@ -33,7 +34,7 @@ from raftpay.ledger import (
     TransferRecord,
 )
 from raftpay.ledger.packed import PackedPage
-from raftpay.ledger.types import Right, Step, Unsigned
+from raftpay.ledger.types import ExtraRight, Right, Step, Unsigned
 from raftpay.operations.recovery import SILENCE_S_MAX, SILENCE_S_MIN, RejoinState
 from raftpay.operations.recovery import EpochInfo as EpochInfo
 from raftpay.operations.recovery import FollowingInfo as FollowingInfo
@@ -163,6 +164,10 @@ class OfAccounts(Question, frozen=True):
     query: AccountsQuery
 
 
+class OfHolds(Question, frozen=True):
+    query: HoldsQuery
+
+
 class BalanceAt(Question, frozen=True):
     account_id: str
     time: Unsigned
@@ -274,9 +279,13 @@ class NewAccess(Request, frozen=True):
 
 
 class NarrowAccess(NewAccess, frozen=True):
-    """without: the rights to withhold from a limited payer. Nodes of 0.3.0 reject this field, even if it is empty."""
+    """without: the rights to withhold from a limited payer. extra: those to add to a payer for all accounts.
+
+    Nodes of 0.3.0 reject these fields, even if they are empty.
+    """
 
     without: Annotated[tuple[Right, ...], Meta(max_length=2)] = ()
+    extra: Annotated[tuple[ExtraRight, ...], Meta(max_length=1)] = ()
 
 
 class OldAccess(Request, frozen=True):
@@ -356,12 +365,13 @@ class Founded(Struct, frozen=True):
 
 
 class AccessInfo(Struct, frozen=True):
-    """What a name in the access list may do. role: "" if it was revoked. accounts, without: as it was granted."""
+    """What a name in the access list may do. role: "" if it was revoked. accounts, without, extra: as granted."""
 
     name: str
     role: str
     accounts: str
     without: tuple[str, ...] = ()
+    extra: tuple[str, ...] = ()
 
 
 # ---- the table ------------------------------------------------------------------------------------------------------
@@ -459,6 +469,7 @@ class Operations:
     query_transfers = Scan(
         OfTransfers, Page[TransferRecord], Role.READER, "A page of the transfers that match the query."
     )
+    open_holds = Scan(OfHolds, Page[TransferRecord], Role.READER, "A page of the open holds, as a lookup shows them.")
     list_accounts = Scan(OfAccounts, Page[AccountRecord], Role.READER, "A page of the accounts, in order of creation.")
     changes = Query(
         ChangesAfter,

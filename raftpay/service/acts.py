@@ -76,10 +76,15 @@ class Acts:
         # Enough is left of an overlong id to be just as invalid.
         change = Operate(asked.action, asked.account_id[: ID_LENGTH_MAX + 1], asked.overdraft_limit)
         if self._is_recorded(call):
-            limit = f" {change.overdraft_limit}" if change.action is OperatorAction.SET_OVERDRAFT_LIMIT else ""
+            limit = (
+                ""
+                if change.action in (OperatorAction.FREEZE, OperatorAction.UNFREEZE)
+                else f" {change.overdraft_limit}"
+            )
             self._submit(call, f"{change.action.name.lower()} {change.account_id}{limit}", change)
         else:
-            self._group_commit.submit(call, check_act(replace(change, by=call.caller.recorded_name)), is_single=True)
+            request = check_act(replace(change, by=call.caller.recorded_name), f"`{change.action.name.lower()}`")
+            self._group_commit.submit(call, request, is_single=True)
 
     def set_unit(self, call: Call, asked: NewUnit) -> None:
         try:
@@ -108,9 +113,11 @@ class Acts:
             raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
         if asked.without and not (accounts and asked.role is Role.PAYER):
             raise ProtocolError("without: rights can be withheld only from a payer that is limited to some accounts")
-        entry = Access(asked.name, role, asked.token, accounts).without(*asked.without)
+        if asked.extra and (accounts or asked.role is not Role.PAYER):
+            raise ProtocolError("extra: only a payer for all accounts can get the right to force, which can make money")
+        entry = Access(asked.name, role, asked.token, accounts).without(*asked.without).with_extra(*asked.extra)
         what = " without ".join((f"add_access {asked.name} {role} {accounts}".rstrip(), *entry.withheld))
-        self._change_access(call, what, entry)
+        self._change_access(call, " with ".join((what, *entry.extra)), entry)
 
     def remove_access(self, call: Call, asked: OldAccess) -> None:
         if asked.name == call.caller.name:

@@ -283,7 +283,7 @@ def _trial_balance(ledger: Ledger, at: Setting, _: object) -> Slices[object]:
 
 def _access_list(ledger: Ledger, at: Setting, _: object) -> list[operations.AccessInfo]:
     return [
-        operations.AccessInfo(one.name, one.plain_role, one.accounts if one.role else "", one.withheld)
+        operations.AccessInfo(one.name, one.plain_role, one.accounts if one.role else "", one.withheld, one.extra)
         for one in ledger.access.values()
     ]
 
@@ -338,6 +338,10 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.account_balances: _query(lambda ledger, _, q: ledger.queries.account_balances(q.query), _QUERIED),
     Operations.balance_at: _query(lambda ledger, _, q: ledger.queries.balance_at(q.account_id, q.time), _NAMED),
     Operations.query_transfers: _query(lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), _NONE),
+    Operations.open_holds: _query(
+        lambda ledger, at, q: ledger.queries.open_holds(q.query, at.prefix),
+        lambda q: filter(None, [q.query.account_id]),
+    ),
     Operations.list_accounts: _query(
         lambda ledger, at, q: ledger.queries.list_accounts(q.query, is_limited=bool(at.prefix)), _in("query.prefix")
     ),

@@ -20,6 +20,7 @@ READING = WATCHING | {
     "balance_at",
     "query_transfers",
     "list_accounts",
+    "open_holds",
     "trial_balance",
     "units",
     "changes",
