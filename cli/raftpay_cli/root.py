@@ -6,6 +6,7 @@ terminal is a bug of ours. To add a command, define it in a module of the same n
 """
 
 import errno
+import gc
 import importlib
 import os
 import signal
@@ -139,6 +140,8 @@ def _is_colourful() -> bool:
 
 def main() -> NoReturn:
     """The console script `raftpay`."""
+    # Imports and batches make many objects and few cycles.
+    gc.set_threshold(20_000, 3, 3)
     secure()
     try:
         os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))

@@ -8,6 +8,7 @@ the next run of the file sends the same ids.
 
 import asyncio
 import contextlib
+import gc
 import socket
 import sys
 from collections.abc import AsyncIterator
@@ -99,6 +100,7 @@ async def _requests(reader: asyncio.StreamReader) -> AsyncIterator[RpcRequest]:
 
 
 def main() -> None:
+    gc.set_threshold(20_000, 3, 3)
     link = socket.socket(fileno=sys.stdin.fileno())
     asyncio.run(serve(link))
 

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import dataclasses
 import enum
+import gc
 import hashlib
 import importlib
 import inspect
@@ -162,7 +163,7 @@ def surface(module: str) -> list[str]:
     """Facts about Python names, commands, flags, keys of the cluster file and exit codes."""
     facts = [fact for name in raftpay.__all__ for fact in _facts_of(f"raftpay.{name}", getattr(raftpay, name))]
     payments = importlib.import_module(module)
-    for name, value in vars(payments).items():
+    for name, value in inspect.getmembers(payments):
         if not (name.startswith("_") or inspect.ismodule(value)):
             facts += _facts_of(f"{module}.{name}", value)
     for name, value in vars(importlib.import_module("raftpay.config")).items():
@@ -218,4 +219,5 @@ def _facts_of_command(path: str, command: typing.Any) -> Iterator[str]:  # Any: 
 
 if __name__ == "__main__":
     assert Path(raftpay.__file__).is_relative_to(sys.argv[1]), f"{raftpay.__file__} is not the release's code"
+    gc.set_threshold(20_000)
     sys.stdout.write(json.dumps([globals()[name](*arguments) for name, *arguments in json.loads(sys.argv[2])]) + "\n")
