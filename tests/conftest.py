@@ -22,6 +22,9 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 # On import, so that fixtures of any scope and their subprocesses are covered too.
 keep_s3_clients_local(os.environ)
 
+# numpy would start threads in every process, which spin for a while.
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
 # How long an example takes says how busy the machine is, and nothing about what is tested.
 settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("any machine")
@@ -42,6 +45,7 @@ def pytest_collection_finish() -> None:
     """A garbage collection that walks all modules and tests stops this process's nodes for longer than a deadline."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(20_000, 3, 3)
 
 
 @pytest.fixture(autouse=True)

@@ -23,6 +23,8 @@ pytestmark = pytest.mark.long
 CodeOf = Callable[[Release], Code]
 MakeNodes = Callable[..., Nodes]
 
+# a623c7f was no release: only what it stored is promised.
+PUBLISHED = [release for release in RELEASES if release.commit != "a623c7f"]
 HEADER = "debit_account,credit_account,amount,currency\n"
 WAGES = HEADER + "bank,staff,1.00,EUR\n" * 7
 # What `go_on` of user.py is told.
@@ -140,7 +142,7 @@ def test_the_version_is_newer_than_that_of_the_releases_before(code_of: CodeOf) 
     assert max(map(Version, released)) < Version(raftpay.__version__)
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", PUBLISHED, ids=str)
 def test_every_name_flag_and_key_of_a_release_is_still_there(release: Release, code_of: CodeOf, tmp_path: Path) -> None:
     (before,), (now,) = (code.run(tmp_path, ["surface", release.payments]) for code in (code_of(release), PRESENT))
 
@@ -214,7 +216,7 @@ def restore(make_nodes: MakeNodes, target: str) -> Nodes:
     return nodes
 
 
-@pytest.mark.parametrize("release", [release for release in RELEASES if release.rolls], ids=str)
+@pytest.mark.parametrize("release", [release for release in PUBLISHED if release.rolls], ids=str)
 def test_a_cluster_is_upgraded_node_by_node_under_load(
     release: Release, code_of: CodeOf, make_nodes: MakeNodes, target: str
 ) -> None:
