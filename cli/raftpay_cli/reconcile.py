@@ -140,7 +140,8 @@ def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields 
         say(f"Comparing the ledgers up to {moment(old.time)}")
         if asked.apply and isinstance(now.books, Client):
             until = TIME_MAX if read.is_of_majority else read.complete_until
-            choices = Choices(certain_until=until, now_ns=now_ns, undoing=undo, include=asked.include, skip=asked.skip)
+            include, skip = set(asked.include), set(asked.skip)
+            choices = Choices(certain_until=until, now_ns=now_ns, undoing=undo, include=include, skip=skip)
             return apply(settings, read, now.books, choices, Mode(asked.yes, asked.dry_run, asked.keep_going))
         found = compare(old, now.books, certain_until=read.complete_until, now_ns=now_ns, files=files, undoing=undoing)
         refusals = [] if is_unnamed else [*_about_refusals(asked, read, now.books, _cluster_options(settings))]

@@ -1,9 +1,10 @@
 """`raftpay reconcile --apply`: shows the plan, carries it out, and says what is left."""
 
+import tempfile
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 
 import msgspec
 from rich.table import Table
@@ -11,8 +12,8 @@ from rich.table import Table
 from raftpay.client import Client
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.recovery.rebuilding import Rebuilt
-from raftpay.recovery.reconcile.missing import Choices, Item, all_missing
-from raftpay.recovery.reconcile.replaying import Plan, bring_back, summed_up
+from raftpay.recovery.reconcile.missing import REDATED, Choices, Item, all_missing
+from raftpay.recovery.reconcile.replaying import Plan, bring_back, kept_in, read_from, summed_up
 from raftpay_cli.amounts import show
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, is_wanted, say, table
@@ -33,10 +34,16 @@ class Mode(NamedTuple):
 
 
 def apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, mode: Mode) -> int:
+    with tempfile.TemporaryFile() as kept:
+        return _apply(settings, old, client, choices, mode, kept=kept)
+
+
+def _apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, mode: Mode, *, kept: IO[bytes]) -> int:
     status, make = client.status(), partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
     if old.replica.machine.epoch.is_copy and not status.epoch.is_copy:
         raise ConfigError("--old names a test copy, whose payments were not real. Nothing was changed")
-    plan = rest = summed_up(_counted("Planned", make()), with_ids=settings.is_json)
+    end = client.changes_page("end").cursor if status.epoch.is_open else ""
+    plan = rest = summed_up(_counted("Planned", kept_in(kept, make())), with_ids=settings.is_json)
     if unknown := set(choices.skip) - choices.matched - {"*"}:
         raise ConfigError(f"--skip {', '.join(sorted(unknown))} matches nothing that is missing. Nothing was changed")
     if not settings.is_json:
@@ -51,8 +58,13 @@ def apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, mo
             say("Nothing was changed.")
             return ExitCode.NOT_COMMITTED
         try:
+            # The plan that was shown holds while the ledger has no new event.
+            ready = [read_from(kept)] if client.changes_page("end").cursor == end else []
             refused = bring_back(
-                lambda: _counted("Sent", make()), client, planned_at=status.ledger_time, keeps_going=mode.keep_going
+                lambda: _counted("Sent", ready.pop() if ready else make()),
+                client,
+                planned_at=status.ledger_time,
+                keeps_going=mode.keep_going,
             )
             rest = summed_up(make(), with_ids=settings.is_json)
         except (NotCommitted, OutcomeUnknown) as error:
@@ -98,6 +110,8 @@ def _tables(plan: Plan) -> Iterator[Table | str]:
         first = ", ".join(tally.first[:3])
         shown.add_row(kind, f"{tally.count:,}", amounts, first if len(first) <= _FIRST_LENGTH_MAX else tally.first[0])
     yield shown if plan.count else "There is nothing to bring back."
+    if REDATED in plan.kinds:
+        yield f'"{REDATED}": their period has been closed in the new ledger, and its figures stay as they are.'
     yield from _listed("stays out", plan.omitted)
     yield from _listed("left to you", plan.left)
 

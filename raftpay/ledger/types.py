@@ -311,12 +311,14 @@ class Step(Struct, frozen=True, array_like=True):
 
     request: one chain, transaction or change, by its first maker. An UpdateAccount has the account's whole metadata.
     time: when a change to an account or an act was first made.
-    expired: the ids of its holds whose time has run out. They expire at once.
+    expired: the ids of its holds whose time has run out, or of their last changes. These holds expire at once.
+    day: the number of the day on which its transfers were first booked, or 0.
     """
 
     request: CreateAccounts | CreateTransfers | CreateTransactions | Operate | UpdateAccount | Act | SpendId
     time: Unsigned = 0
     expired: list[str] = []
+    day: Unsigned = 0
 
     @property
     def transfers(self) -> list[Transfer]:

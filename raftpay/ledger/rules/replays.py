@@ -9,7 +9,8 @@ reconcile/replaying.py plans the steps, and ledger.py calls this. Every step obe
 4. An imported event keeps its timestamp if nothing later is in the ledger, and else is dated now, like all others.
 5. A note or an act keeps its old time, by which a later plan recognises it.
 6. Notes have no ids, so a replay does nothing if another has taken effect since it was planned.
-7. A value date in a period that has been closed since is dropped, so the transfer counts today.
+7. A transfer without a value date gets the day of its first booking, unless it is booked on that day again. A value
+   date in a period that has been closed since is dropped, so the transfer counts today.
 """
 
 from collections.abc import Sequence
@@ -17,7 +18,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftpay.ledger.days import PERIOD_SETTINGS
+from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, date_of
 from raftpay.ledger.metadata import pairs_of, text_of
 from raftpay.ledger.notes import Details, NoteKind
 from raftpay.ledger.results import CreateAccountResult, CreateTransferResult
@@ -125,6 +126,7 @@ class _Replayer:
             if (hold := self._timed_hold(target_id)) and expiry_of(hold) <= last:
                 self._books.expire(hold, time)
         self._books.serve(step.request.by)
+        self._transfers.first_day = step.day
         if result := self._make(step, time):
             return result
         expired = set(step.expired)
@@ -182,11 +184,16 @@ class _Accounts(AccountOpener):
 
 
 class _Transfers(TransferCreator):
-    """After a refusal the caller takes back what was entered."""
+    """After a refusal the caller takes back what was entered. first_day: of the step."""
+
+    first_day = 0
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
+        day = 0 if event.flags & IMPORTED else self.first_day
         if event.flags & IMPORTED and not self._keeps_its_date(event, time):
-            event = replace(event, timestamp=time)
+            day, event = self._books.calendar.day_of(event.timestamp), replace(event, timestamp=time)
+        if event.value_date is None and 0 < day < min(DAY_MAX, self._books.calendar.day_of(time)):
+            event = replace(event, value_date=date_of(day))
         if self._check_value_date(event, time):
             event = replace(event, value_date=None)
         result = super().create(event, time)

@@ -18,6 +18,7 @@ from raftpay.errors import Rejected
 from raftpay.ledger import (
     ACTS,
     QUERY_LIMIT_MAX,
+    TIME_MAX,
     AccountRecord,
     AccountsQuery,
     Ledger,
@@ -31,7 +32,8 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.slices import at_once
-from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.successors import hold_id
+from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.payments.export import has_line
 from raftpay.payments.ids import RETRIED, next_id
 from raftpay.payments.register import FILES, is_run, is_same_run, run_name, run_record
@@ -48,6 +50,7 @@ _RETRIED_BY_PAY: Final = (
 _ANOTHER_RUN: Final = (
     "Another run of its file may have its id now: run `raftpay pay` with the file again, with its original --run"
 )
+_LAPSED: Final = "Its hold has expired in the new ledger, but would be open still: place a new one if it is needed"
 _IN_A_CHAIN: Final = "It is part of a linked chain, which only its sender can send again as a whole"
 _MAKER_ONLY: Final = "It is a hold that only its maker may end, so only its maker can send it again"
 _OF_A_LIMITED_MAKER: Final = "It is the hold of a limited token, which could not end it if somebody else sent it again"
@@ -58,6 +61,9 @@ NOT_AS_BEFORE: Final = (_ENDED_SINCE, _RETRIED_BY_PAY, _ANOTHER_RUN, _IN_A_CHAIN
 # What becomes of a reservation that is not posted.
 _ENDED: Final = ("voided", "expired")
 _PLACE_BITS: Final = 30
+# Rows among which a step of the bisection usually finds one that somebody sent.
+_PROBED: Final = 16
+_CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
 _LINKED: Final = int(TransferFlag.LINKED)
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
 
@@ -171,8 +177,9 @@ def shared_until(old: Ledger, new: Books) -> int:
     low, high = 0, old.time + 1
     while low < high:
         middle = (low + high) // 2
-        page = old.query_transfers(TransferQuery(time_from=middle, time_to=high - 1, limit=QUERY_LIMIT_MAX))
-        known = next((one for one in page.items if not one.flags & _IMPORTED and _is_sent(one)), None)
+        asked = (TransferQuery(time_from=middle, time_to=high - 1, limit=limit) for limit in (_PROBED, QUERY_LIMIT_MAX))
+        records = (one for query in asked for one in old.query_transfers(query).items)
+        known = next((one for one in records if not one.flags & _IMPORTED and _is_sent(one)), None)
         found = None if known is None else new.lookup_transfers([known.id])[0]
         if known is not None and found is not None and found.timestamp == known.timestamp:
             low = known.timestamp + 1
@@ -200,6 +207,9 @@ class Comparison:
     _retried: payments of now, by the ids with which `--retry-refused` had made them before.
     _replaced: the records of runs of `raftpay pay` whose number, and so the ids of their payments, others have now.
     _is_linked: whether the last old transfer was linked to the next. The last one of a chain has no flag.
+    _holds: those of the current page, as they are in the old books.
+    _changed: by each hold that was adjusted or partly posted since, the old time of that; TIME_MAX if it has none.
+    _has_retries, _has_transactions: whether any were made since. If not, nobody need ask for them.
     """
 
     def __init__(self, old: Ledger, new: Books, certain_until: int, now_ns: int) -> None:
@@ -208,13 +218,17 @@ class Comparison:
         self._payments_since = _Payments()
         self._retried: dict[str, TransferRecord] = {}
         self._replaced = set[str]()
-        self._is_linked = False
+        self._holds: dict[str, TransferRecord] = {}
+        self._changed: dict[str, int] = {}
+        self._is_linked = self._has_retries = self._has_transactions = False
 
     def made_since(self, records: Sequence[TransferRecord]) -> Iterator[Finding]:
+        """Must be given all transfers of the new books since they parted, before `made_before` is called."""
+        records = [record for record in records if _is_sent(record) and not record.is_successor]
         known = self._old.lookup_transfers([record.id for record in records])
-        unknown = [now for now, then in zip(records, known, strict=True) if then is None and _is_sent(now)]
-        for now in unknown:
-            self._payments_since.add(now)
+        unknown = [now for now, then in zip(records, known, strict=True) if then is None]
+        for now, then in zip(records, known, strict=True):
+            self._note(now, then)
         for now, was_refused in zip(unknown, self._were_refused([now.id for now in unknown]), strict=True):
             if not was_refused:
                 continue
@@ -227,26 +241,39 @@ class Comparison:
                 why = "The ledger refused it before: it may have been paid in another way since"
                 yield Finding(Fate.OTHERWISE, None, now, why)
 
+    def _note(self, now: TransferRecord, then: TransferRecord | None) -> None:
+        self._has_retries |= _is_retry(now)
+        self._has_transactions |= bool(now.transaction_id)
+        if then is None and not now.flags & ADJUST:
+            self._payments_since.add(now)
+        if now.flags & (ADJUST | KEEP_REST):
+            self._changed[now.hold_id] = max(self._changed.get(now.hold_id, 0), then.timestamp if then else TIME_MAX)
+
     def _were_refused(self, ids: Sequence[str]) -> list[bool]:
         """Whether the old books had refused them."""
         refused = at_once(self._old.queries.failed_among(ids))
         return [id_ in refused for id_ in ids]
 
     def made_before(self, records: Sequence[TransferRecord]) -> Iterator[Finding]:
+        """A finding is about a request: it names the whole hold, and successors have none."""
+        # Only a lookup says how the whole hold has ended.
+        ids = [record.hold_id for record in records if record.flags & (PENDING | POST | VOID)]
+        self._holds = {hold.id: hold for hold in self._old.lookup_transfers(ids) if hold}
+        records = [self._holds.get(one.id) or _by_hold_id(one) for one in records if not one.is_successor]
         found = self._find(record.id for record in records)
         missing = [record for record in records if record.id not in found]
         # `raftpay pay --retry-refused` pays a line under this id once the first one was refused.
-        retried = self._find(next_id(record.id) for record in missing)
+        retried = self._find(next_id(record.id) for record in missing if self._has_retries)
         targets = self._find(record.target_id for record in missing if record.target_id)
-        taken = self._transactions_among([record.id for record in missing])
+        taken = self._transactions_among([record.id for record in missing if self._has_transactions])
         self._replaced |= self._replaced_runs(records)
         for then in records:
             follows_link, self._is_linked = self._is_linked, bool(then.flags & _LINKED) and then.debit_account != FILES
-            now = found.get(then.id) or retried.get(next_id(then.id)) or self._retried.get(then.id)
+            now = found.get(then.id) or (retried and retried.get(next_id(then.id))) or self._retried.get(then.id)
             if now is not None and now.timestamp == then.timestamp:
                 continue
             # The id of a retry does not tell its run.
-            if run_record(then.id) in self._replaced or (self._replaced and _is_retry(then)):
+            if self._replaced and (run_record(then.id) in self._replaced or _is_retry(then)):
                 yield Finding(Fate.DECIDE, then, now, _ANOTHER_RUN)
             elif then.id in self._replaced:
                 why = f"It was the run {run_name(then)} of `raftpay pay`, and another has its number now"
@@ -255,7 +282,8 @@ class Comparison:
                 yield Finding(Fate.OTHERWISE, then, why="A transaction has its id now")
             elif now is None:
                 is_in_chain = (follows_link or self._is_linked) and not then.transaction_id
-                yield self.judge(then, targets.get(then.target_id), is_in_chain=is_in_chain)
+                target = targets.get(then.target_id)
+                yield (target and self._lapse(then, target)) or self.judge(then, target, is_in_chain=is_in_chain)
             else:
                 yield Finding(Fate.AGAIN if _is_same(then, now) else Fate.OTHERWISE, then, now)
 
@@ -280,14 +308,27 @@ class Comparison:
         found = self._new.lookup_transfers(asked) if asked else []
         return {id_: record for id_, record in zip(asked, found, strict=True) if record is not None}
 
+    def _lapse(self, then: TransferRecord, hold: TransferRecord) -> Finding | None:
+        """If the hold has expired for want of this transfer, and no plain one can make up for that."""
+        if not then.hold_id or self.pending_status(hold) != "expired":
+            return None
+        if then.flags & POST and hold.flags & _CLOSING:
+            return Finding(Fate.OTHERWISE, then, why="It closed an account for good, which is open now: close it again")
+        is_missed = then.flags & ADJUST and then.timeout_s and self.pending_status(self._holds[hold.id]) == "pending"
+        return Finding(Fate.OTHERWISE, then, why=_LAPSED) if is_missed else None
+
+    def _is_released(self, id_: str) -> bool:
+        """Whether the hold ended in the old books without moving money."""
+        return self.pending_status(self._holds[id_]) in _ENDED and not self._holds[id_].captured
+
     def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> Finding:
         """What to do about a missing transfer. target: what it posts, voids or reverses, as it is now."""
         flags, target_status = then.flags, "" if target is None else self.pending_status(target)
         if is_conclusion(then):
             return Finding(Fate.NOTHING, then, why="`raftpay pay` records it again by itself")
-        if flags & PENDING and self.pending_status(then) in _ENDED:
+        if flags & PENDING and self._is_released(then.id):
             return Finding(Fate.NOTHING, then, why="It held the amount and released it again")
-        if flags & VOID and target_status != "pending":
+        if flags & VOID and (target_status != "pending" if target else self._is_released(then.target_id)):
             return Finding(Fate.NOTHING, then, why="The hold that it voided does not exist now")
         if flags & POST and target_status == "posted":
             return Finding(Fate.OTHERWISE, then, why="The hold was posted again, under another id")
@@ -297,14 +338,18 @@ class Comparison:
 
     def pending_status(self, hold: TransferRecord) -> str:
         """As soon as the books are open: what is due expires then, before anybody can post it."""
-        is_due = 0 < hold.timeout_s * 10**9 <= self._now_ns - hold.timestamp
+        # Nodes of an older release tell no expires_at.
+        is_due = 0 < (hold.expires_at or (hold.timeout_s and hold.timestamp + hold.timeout_s * 10**9)) <= self._now_ns
         return "expired" if is_due and hold.pending_status == "pending" else hold.pending_status
 
     def doubt(self, then: TransferRecord) -> str:
         """Why the missing transfer may not be owed any more, or ""."""
         if then.timestamp > self._certain_until:
             return "It may never have been committed, and its sender may have paid in another way"
-        if then in self._payments_since:
+        changed_at = self._changed.get(then.target_id, 0)
+        if changed_at == TIME_MAX or (then.flags & ADJUST and changed_at > then.timestamp):
+            return "Its hold was adjusted or partly captured again in the new ledger: perhaps instead of it"
+        if not then.flags & ADJUST and then in self._payments_since:
             return "The same amount was paid between the same accounts since, under another id: perhaps instead of it"
         return ""
 
@@ -322,7 +367,7 @@ class Comparison:
             return doubt
         if then.transaction_id:
             return _objection_to_leg(then, target_is_there=target_is_there)
-        if then.target_id or then.pending_status == "posted":
+        if then.target_id or then.pending_status == "posted" or then.captured:
             return "It belongs to another transfer, which a file of payments cannot express"
         if then.flags & TransferFlag.MAKER_ONLY:
             return _MAKER_ONLY
@@ -363,13 +408,15 @@ class _Payments:
     def __init__(self) -> None:
         # The system gives memory only to those parts that are used.
         self._bits = mmap(-1, 1 << (_PLACE_BITS - 3))
+        self._has_any = False
 
     def add(self, payment: TransferRecord) -> None:
+        self._has_any = True
         for byte, bit in self._places(payment):
             self._bits[byte] |= bit
 
     def __contains__(self, payment: TransferRecord) -> bool:
-        return all(self._bits[byte] & bit for byte, bit in self._places(payment))
+        return self._has_any and all(self._bits[byte] & bit for byte, bit in self._places(payment))
 
     def _places(self, payment: TransferRecord) -> Iterator[tuple[int, int]]:
         number = hash((payment.debit_account, payment.credit_account, payment.amount))
@@ -379,35 +426,46 @@ class _Payments:
 
 
 def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
-    """Also if it came back without its hold, which had expired (ledger/rules/replays.py)."""
+    """Also if it came back without its expired hold, or got or lost a value date (ledger/rules/replays.py)."""
     if then.flags & (POST | VOID) and not now.target_id:
-        then = replace(
-            then, flags=then.flags & ~(POST | VOID), target_id="", amount=0 if then.flags & VOID else then.amount
-        )
-    return _content(then) == _content(now)
+        flags, amount = then.flags & ~(POST | VOID | KEEP_REST | ADJUST), 0 if then.flags & VOID else then.amount
+        then = replace(then, flags=flags, target_id="", amount=amount, timeout_s=0, hold_total=0)
+    if then.value_date and now.value_date and then.value_date != now.value_date:
+        return False
+    return _content(then) == _content(_by_hold_id(now))
+
+
+def _by_hold_id(record: TransferRecord) -> TransferRecord:
+    """With the target that its request named, instead of a successor of that."""
+    return replace(record, target_id=record.hold_id) if " " in record.target_id else record
 
 
 def _content(record: TransferRecord) -> TransferRecord:
     """What its sender decided, under whichever id."""
     flags = 0 if record.debit_account == FILES else record.flags
-    return replace(record, id="", flags=flags, timestamp=0, pending_status="", by="")
+    amount = 0 if flags & VOID else record.amount
+    return replace(record, id="", amount=amount, flags=flags, timestamp=0, pending_status="", by="", value_date=None)
 
 
 def as_sent(record: TransferRecord) -> Transfer:
     """The request that makes this transfer."""
+    amount, flags = (
+        (record.hold_total, record.flags & ~VOID) if record.flags & ADJUST else (record.amount, record.flags)
+    )
     return Transfer(
         record.id,
         record.debit_account,
         record.credit_account,
-        record.amount,
+        amount,
         code=record.code,
         # `raftpay pay` ties its own records together, but reads each by itself.
-        flags=0 if record.debit_account == FILES else record.flags,
+        flags=0 if record.debit_account == FILES else flags,
         reference=record.reference,
         currency=record.currency,
-        target_id=record.target_id,
+        target_id=hold_id(record.target_id),
         timeout_s=record.timeout_s,
         metadata=record.metadata or None,
+        value_date=record.value_date,
     )
 
 

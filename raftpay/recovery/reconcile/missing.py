@@ -1,21 +1,23 @@
 """Plans what `raftpay reconcile --apply` brings back. replaying.py sends it.
 
 A plan follows from the two ledgers alone, so an interrupted run needs no file: the next plan lacks what has come back.
-It is made page by page, once to show it, once to send it, and once more to see that nothing is left.
+It is made page by page: to show it, again to send it if the ledger has changed since, and to see that nothing is left.
 
 1. Refused ids come first: without them a sender who repeats a refused payment would pay it after all.
 2. All else comes in its old order, by chains and transactions.
 3. What has been decided in the new ledger stands. An older freeze, limit or grant never overrides it.
+4. A transfer counts on its old day, unless that is closed now. A period is closed again only with its old figures.
 """
 
-import dataclasses
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from datetime import date
 from enum import Enum
 from functools import cached_property
 from itertools import islice
 from typing import Final, Protocol, TypeVar
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from raftpay.archive.archive import Archive
@@ -44,11 +46,13 @@ from raftpay.ledger import (
     UpdateAccount,
 )
 from raftpay.ledger.cursors import Lineages, try_position
+from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, Calendar, closing, day_number, offsetting
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.slices import at_once
+from raftpay.ledger.successors import next_id
 from raftpay.ledger.tables.books import IMPORTED
-from raftpay.ledger.transfers import PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.transfers import ADJUST, FORCED, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import SpendId, Step
 from raftpay.payments.register import FILES
 from raftpay.recovery.reconcile.comparing import Books, Comparison, Fate, Finding, as_sent, pages, shared_until
@@ -62,6 +66,10 @@ _ACTIONS: Final = {
     "account.unfrozen": OperatorAction.UNFREEZE,
     "account.limit_set": OperatorAction.SET_OVERDRAFT_LIMIT,
 }
+# The first that fits.
+_KINDS: Final = {FORCED: "forced transfers", PENDING: "holds", POST: "posts", ADJUST: "adjustments", VOID: "voids"}
+REDATED: Final = "moved to today"
+CLOSINGS: Final = "period locks"
 _MISTAKE: Final = "It is a mistake that you named"
 _INCLUDE: Final = "If it should come back, add --include"
 _SUSPECT: Final = f"The restore may have been meant to undo it. {_INCLUDE}"
@@ -88,8 +96,7 @@ class Verdict(Enum):
     """It is meant to stay out."""
 
 
-@dataclass(frozen=True, slots=True)
-class Item:
+class Item(Struct, frozen=True, array_like=True):
     """Something that is missing: a chain, a transaction, a change, or a refused id.
 
     kind: a row of the summary. ids: what --include and --skip match; a transaction's own comes first.
@@ -105,10 +112,10 @@ class Item:
     what: str = ""
 
     def but(self, verdict: Verdict, why: str) -> "Item":
-        return dataclasses.replace(self, step=None, verdict=verdict, why=why)
+        return replace(self, step=None, verdict=verdict, why=why)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class Choices:
     """What the operator has said. A name that ends with * stands for all ids that begin so.
 
@@ -123,10 +130,15 @@ class Choices:
     skip: Collection[str] = ()
     matched: set[str] = field(default_factory=set)
 
+    @cached_property
+    def _lengths(self) -> set[int]:
+        return {len(name) - 1 for name in (*self.include, *self.skip) if name.endswith("*")}
+
     def is_among(self, names: Collection[str], ids: Sequence[str]) -> bool:
-        found = {
-            name for name in names for id_ in ids if id_ == name or (name[-1:] == "*" and id_.startswith(name[:-1]))
-        }
+        if not names:
+            return False
+        patterns = (f"{id_[:length]}*" for id_ in ids for length in self._lengths)
+        found = {name for name in (*ids, *patterns) if name in names}
         self.matched.update(found)
         return bool(found)
 
@@ -169,6 +181,8 @@ class _Planner(Comparison):
     """Makes one plan. Its items may be sent while it goes on.
 
     _absent: the verdicts on the transfers, and on ("account", id), that do not come back.
+    _differs_from: the first day whose figures by value date will not be those of the old ledger.
+    _expired: the requests of the current page after which their holds ran out.
     """
 
     def __init__(self, old: Ledger, new: LiveBooks, choices: Choices) -> None:
@@ -178,6 +192,8 @@ class _Planner(Comparison):
         self._live, self._choices, self._undoing = new, choices, choices.undoing()
         self._since = max(0, shared_until(old, new) - 1)
         self._absent: dict[str | tuple[str, str], Verdict] = {}
+        self._calendar, self._differs_from, self._expired = Calendar.of(old.settings), DAY_MAX, set[str]()
+        self._today = self._calendar.day_of(choices.now_ns)
 
     def items(self) -> Iterator[Item]:
         for records in pages(self._new.query_transfers, TransferQuery(time_from=self._since, limit=QUERY_LIMIT_MAX)):
@@ -193,6 +209,7 @@ class _Planner(Comparison):
         if self._choices.is_among(self._choices.skip, item.ids) and item.verdict is not Verdict.OMITTED:
             item = item.but(Verdict.OMITTED, "You named it with --skip")
         if item.verdict is not Verdict.BRING:
+            self._differs_from = min([self._differs_from, *map(self._counted_on, item.records)])
             self._absent.update((record.id, item.verdict) for record in item.records)
             self._absent.update((("account", id_), item.verdict) for id_ in item.ids if item.kind == "accounts")
         return item
@@ -200,11 +217,10 @@ class _Planner(Comparison):
     def _items_of(self, units: Sequence[list[Change]]) -> Iterator[Item]:
         events = [event for unit in units for event in unit]
         placed = [event.transfer for event in events if event.transfer is not None]
-        # An event does not say how its hold has ended.
-        holds = _looked_up(self._old.lookup_transfers, [record.id for record in placed if record.pending_status])
-        records = [holds.get(record.id) or record for record in placed]
-        findings = {found.record.id: found for part in _parts(records) for found in self.made_before(part)}
-        ids = [*findings, *(event.transaction.id for event in events if event.transaction is not None)]
+        findings = {found.record.id: found for part in _parts(placed) for found in self.made_before(part)}
+        self._expired = self._last_before_expiry(placed)
+        lost = (found.record for found in findings.values() if found.fate is Fate.LOST)
+        ids = [*{id_: None for record in lost for id_ in (record.id, record.transaction_id) if id_}]
         spent = {id_ for id_, result in _looked_up(self._live.lookup_refusals, ids).items() if result}
         accounts = _looked_up(self._new.lookup_accounts, [event.account_id for event in events if event.account_id])
         for unit in units:
@@ -212,8 +228,49 @@ class _Planner(Comparison):
                 yield from self._accounts([event.account for event in unit if event.account], accounts)
             elif unit[0].transfer is None:
                 yield from self._change(unit, accounts.get(unit[0].account_id))
+            elif self._undoing is None and len(unit) == 1 and _is_back(findings.get(unit[0].transfer.id)):
+                continue
             elif legs := [findings[one.transfer.id] for one in unit if one.transfer and one.transfer.id in findings]:
                 yield from self._transfers(legs, unit[-1].transaction, spent)
+
+    def _last_before_expiry(self, rows: Sequence[TransferRecord]) -> set[str]:
+        """A successor follows the request that made it."""
+        makers = {row.id: rows[at - row.is_successor].id for at, row in enumerate(rows) if row.flags & PENDING}
+        found = _looked_up(self._old.lookup_transfers, [*makers, *map(next_id, makers)])
+        newest = (found[id_] for id_ in makers if found[next_id(id_)] is None)
+        return {makers[row.id] for row in newest if row and self.pending_status(row) == "expired"}
+
+    # ---- periods
+
+    def _counted_on(self, record: TransferRecord) -> int:
+        """The number of its value date; DAY_MAX if it moved no money."""
+        if record.flags & (PENDING | VOID) or not record.amount:
+            return DAY_MAX
+        return self._calendar.value_day(day_number(record.value_date) if record.value_date else 0, record.timestamp)
+
+    def _note(self, now: TransferRecord, then: TransferRecord | None) -> None:
+        super()._note(now, then)
+        if len(days := {self._counted_on(now), DAY_MAX if then is None else self._counted_on(then)}) > 1:
+            self._differs_from = min(self._differs_from, *days)
+
+    @cached_property
+    def _closed(self) -> int:
+        """The last day that has been closed in the new ledger since they parted, or 0."""
+        days = (subject.removeprefix("period ") for subject in self._decided if subject.startswith("period "))
+        return max(map(day_number, map(date.fromisoformat, days)), default=0)
+
+    def _of_period(self, item: Item, change: SetSetting) -> Item:
+        is_lock, number = item.kind == CLOSINGS, int(change.value)
+        if is_lock and number <= self._closed:
+            return item.but(Verdict.OMITTED, "That day is closed in the new ledger already")
+        if not is_lock and self._closed:
+            return item.but(Verdict.OMITTED, "A period was closed in the new ledger, whose days therefore stand")
+        if self._choices.is_among(self._choices.include, item.ids):
+            return item
+        if is_lock and number >= self._differs_from:
+            why = "Payments of this period are missing or new, so it would be closed with other figures than before"
+            return item.but(Verdict.LEFT, f"{why}. {_INCLUDE}")
+        return item if self._undoing is None else item.but(Verdict.LEFT, _SUSPECT)
 
     # ---- accounts
 
@@ -253,15 +310,18 @@ class _Planner(Comparison):
             return
         change, name = self._effect(event), event.account_id or _subject(event).partition(" ")[2]
         ids, kind = [name, *([f"act {event.time}"] if act else [])], "account changes" if event.account_id else "acts"
+        kind = CLOSINGS if act.startswith("close_period ") else kind
         item = Item(kind, ids, self._step(unit, change), what=act or _described(event))
         if change is None:
             yield Item(kind, ids[-1:], item.step, what=act)
         elif self._is_mistake(name):
             yield item.but(Verdict.OMITTED, _MISTAKE)
-        elif isinstance(change, SetSetting):
+        elif isinstance(change, SetSetting) and not change.key.startswith(PERIOD_SETTINGS):
             yield item  # With other decimals now, the ledger stops here: later amounts would mean something else.
         elif event.time < max(times, default=0):
             yield item.but(Verdict.OMITTED, "It was changed again in the new ledger, and that stands")
+        elif isinstance(change, SetSetting):
+            yield self._of_period(item, change)
         elif verdict := self._absent.get(("account", event.account_id)):
             yield item.but(verdict, f"It needs the account {name}")
         elif self._undoing is None or _is_revocation(change) or self._choices.is_among(self._choices.include, ids):
@@ -274,8 +334,14 @@ class _Planner(Comparison):
         if event.metadata is not None:
             return UpdateAccount(event.account_id, dict(event.metadata), event.by)
         if event.account_id:
-            return Operate(_ACTIONS[event.kind], event.account_id, event.overdraft_limit or 0, event.by)
+            # An event does not say whether its limit was forced, and either way it is meant to hold.
+            action = _ACTIONS[event.kind] if event.overdraft_limit is None else OperatorAction.FORCE_OVERDRAFT_LIMIT
+            return Operate(action, event.account_id, event.overdraft_limit or 0, event.by)
         kind, _, name = _subject(event).partition(" ")
+        if kind == "period":
+            return closing(date.fromisoformat(name))
+        if kind == "offset":
+            return offsetting(int(event.act.split(" ")[1]))
         if kind == "unit":
             return SetSetting(f"unit/{name}", self._old.settings.get(f"unit/{name}", b""), expected=b"")
         # As it was in the end: a token that was revoked later must not be valid for a moment.
@@ -310,7 +376,10 @@ class _Planner(Comparison):
             return
         records = [leg.record for leg in legs]
         ids = [*([whole.id] if whole else []), *(record.id for record in records)]
-        item = Item(_kind_of(records, whole), ids, self._made_again(records, whole), records=records)
+        kind, day = _kind_of(records, whole), min(map(self._counted_on, records))
+        if day < self._today and day <= self._closed:
+            kind, self._differs_from = REDATED, min(self._differs_from, day)
+        item = Item(kind, ids, self._made_again(records, whole), records=records)
         verdict, why = self._obstacle(legs, revised)
         if verdict is Verdict.BRING and not spent.isdisjoint(ids):
             verdict, why = Verdict.LEFT, "The new ledger has refused its id: pay it anew if it is still owed"
@@ -335,9 +404,9 @@ class _Planner(Comparison):
         include = self._choices.include
         if why := next((leg.why.rpartition(": ")[0] for leg in legs if leg.is_withheld), ""):
             # It may be the refund of a mistake, which no prefix is to sweep in.
-            include = [name for name in include if not name.endswith("*")]
+            include = [id_ for id_ in item.ids if id_ in include and not id_.endswith("*")]
         else:
-            moving = (one for one in item.records if one.debit_account != FILES and not one.flags & VOID)
+            moving = (one for one in item.records if one.debit_account != FILES and one.flags & (VOID | ADJUST) != VOID)
             why = next(filter(None, map(self.doubt, moving)), "")
         return (
             item.but(Verdict.LEFT, f"{why}. {_INCLUDE}")
@@ -347,11 +416,12 @@ class _Planner(Comparison):
 
     def _made_again(self, records: list[TransferRecord], whole: TransactionRecord | None) -> Step:
         events = [_as_made(one, is_linked=whole is None and one is not records[-1]) for one in records]
-        expired, by = [one.id for one in records if self.pending_status(one) == "expired"], records[0].by
+        expired, by = [one.id for one in records if one.id in self._expired], records[0].by
+        day = 0 if records[0].debit_account == FILES else self._calendar.day_of(records[0].timestamp)
         if whole is None:
-            return Step(CreateTransfers(events, by), expired=expired)
+            return Step(CreateTransfers(events, by), expired=expired, day=day)
         event = Transaction(whole.id, events, whole.conditions, whole.metadata or None, whole.reverses)
-        return Step(CreateTransactions([event], by), expired=expired)
+        return Step(CreateTransactions([event], by), expired=expired, day=day)
 
 
 def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
@@ -383,6 +453,10 @@ def _units(events: Iterable[Change]) -> Iterator[list[Change]]:
     yield from [unit] if unit else []
 
 
+def _is_back(found: Finding | None) -> bool:
+    return found is None or found.fate is Fate.AGAIN
+
+
 def _parts(items: Sequence[T]) -> Iterator[Sequence[T]]:
     return (items[first : first + _ASKED_MAX] for first in range(0, len(items), _ASKED_MAX))
 
@@ -395,6 +469,8 @@ def _subject(event: Change) -> str:
     """What a change or an act decides, as "KIND NAME"; "" for other events."""
     if event.act:
         verb, name = [*event.act.split(" "), ""][:2]
+        if verb == "set_day_offset":
+            return "offset day-offset"
         return f"{verb.rpartition('_')[2]} {name}"
     is_change = event.account_id and event.account is None
     return f"{event.kind.replace('unfrozen', 'frozen')} {event.account_id}" if is_change else ""
@@ -428,8 +504,11 @@ def _as_opened(then: AccountRecord, *, is_last: bool) -> Account:
 
 
 def _as_made(then: TransferRecord, *, is_linked: bool) -> Transfer:
-    flags = then.flags & ~LINKED | LINKED * is_linked
-    event = replace(as_sent(then), flags=flags, timestamp=then.timestamp if flags & IMPORTED else 0)
+    event = as_sent(then)
+    flags = (event.flags or then.flags) & ~LINKED | LINKED * is_linked
+    # A void releases whatever is left, also if a capture before it stays out.
+    amount = None if flags & VOID else event.amount
+    event = replace(event, amount=amount, flags=flags, timestamp=then.timestamp if flags & IMPORTED else 0)
     return replace(event, debit_account="", credit_account="") if flags & REVERSAL else event
 
 
@@ -438,4 +517,4 @@ def _kind_of(records: Sequence[TransferRecord], whole: TransactionRecord | None)
         return "records of paid files"
     if whole is not None or len(records) > 1:
         return "chains" if whole is None else "transactions"
-    return {PENDING: "holds", POST: "posts", VOID: "voids"}.get(records[0].flags & (PENDING | POST | VOID), "transfers")
+    return next((kind for flag, kind in _KINDS.items() if records[0].flags & flag), "transfers")

@@ -52,17 +52,17 @@ DECISION_COLUMNS: Final = ("why", "command", "id", "debit_account", "credit_acco
 _NAMED_MAX: Final = 20
 _TARGETED: Final = {
     TransferFlag.POST_PENDING: "--post",
+    TransferFlag.ADJUST: "--adjust",
     TransferFlag.VOID_PENDING: "--void",
     TransferFlag.REVERSAL: "--reverse",
 }
-_OPTIONS: Final = (
-    TransferFlag.PENDING,
-    TransferFlag.BALANCING_DEBIT,
-    TransferFlag.BALANCING_CREDIT,
-    TransferFlag.CLOSING_DEBIT,
-    TransferFlag.CLOSING_CREDIT,
+_EXACT: Final = int(
+    TransferFlag.BALANCING_DEBIT
+    | TransferFlag.BALANCING_CREDIT
+    | TransferFlag.CLOSING_DEBIT
+    | TransferFlag.CLOSING_CREDIT
 )
-_EXACT: Final = sum(_OPTIONS) - TransferFlag.PENDING
+_OPTIONS: Final = (TransferFlag.PENDING, *TransferFlag(_EXACT), TransferFlag.FORCED, TransferFlag.KEEP_REST)
 _LIMITS: Final = {
     "debit": AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS,
     "credit": AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS,
@@ -246,6 +246,7 @@ class LostFiles:
             self._open(then)
         elif now.overdraft_limit != then.overdraft_limit:
             limit = ["account", "limit", then.id, str(then.overdraft_limit), "--minor"]
+            limit += ["--force"] * (then.debits_pending - then.balance > then.overdraft_limit)
             if then.overdraft_limit > now.overdraft_limit:
                 self._decide("It had another overdraft limit", limit, then.id)
             else:
@@ -303,7 +304,7 @@ class LostFiles:
     def add_transfer(self, found: Finding) -> None:
         record = found.record
         accounts = record.debit_account, record.credit_account
-        if found.fate is Fate.LOST and (record.metadata or not self._in_rest.isdisjoint(accounts)):
+        if found.fate is Fate.LOST and (record.metadata or record.value_date or not self._in_rest.isdisjoint(accounts)):
             self._add_to_rest(as_sent(record), accounts)
         elif found.fate is Fate.LOST:
             self.payments.add(payment_line(as_sent(record), self.units), record.currency)
@@ -382,17 +383,19 @@ class _Table:
 
 def _command(record: TransferRecord) -> list[str]:
     """The words after `raftpay` that make the transfer again under its id; none if only its sender can."""
-    flags = TransferFlag(record.flags)
+    sent = as_sent(record)
+    flags = TransferFlag(sent.flags)
     metadata = _metadata_options(record.metadata)
     if metadata is None or record.debit_account == ACTS or flags & ~TransferFlag(sum(_TARGETED) + sum(_OPTIONS)):
         return []
     target = next((option for flag, option in _TARGETED.items() if flags & flag), None)
     words = [record.debit_account, record.credit_account] if target is None else [target, record.target_id]
     if not flags & TransferFlag.VOID_PENDING:
-        words += [str(record.amount), "--minor"]
+        words += [str(sent.amount), "--minor"]
     words += ["--id", record.id]
     words += [f"--{str(flag.name).lower().replace('_', '-')}" for flag in _OPTIONS if flags & flag]
     words += ["--timeout", str(record.timeout_s)] if record.timeout_s else []
+    words += [f"--value-date={record.value_date}"] if record.value_date else []
     words += ["--code", str(record.code)] if record.code else []
     return ["transfer", *words, *([f"--reference={record.reference}"] if record.reference else []), *metadata]
 

@@ -1,10 +1,10 @@
 """Sends a plan (missing.py) to the new ledger, and sums it up. rules/replays.py has the rules that the nodes apply."""
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from itertools import accumulate
-from typing import Final
+from itertools import accumulate, islice
+from typing import IO, Final
 
 import msgspec
 
@@ -21,7 +21,7 @@ from raftpay.ledger.results import (
 from raftpay.ledger.rules.replays import AHEAD, MALFORMED, STALE
 from raftpay.ledger.types import Step
 from raftpay.recovery.reconcile.comparing import is_conclusion
-from raftpay.recovery.reconcile.missing import Item, LiveBooks, Verdict
+from raftpay.recovery.reconcile.missing import CLOSINGS, Item, LiveBooks, Verdict
 from raftpay.recovery.reconcile.reconciling import Tally
 
 # Of one request, unless a single chain is larger. Nodes apply it without compiled code.
@@ -51,6 +51,19 @@ class Plan:
     @property
     def count(self) -> int:
         return sum(tally.count for tally in self.kinds.values())
+
+
+def kept_in(file: IO[bytes], items: Iterator[Item]) -> Iterator[Item]:
+    """Passes a plan on, and writes it down for `read_from`: that is much faster than to make it again."""
+    while some := list(islice(items, _EVENTS_MAX)):
+        file.write(msgspec.json.encode(some) + b"\n")
+        yield from some
+
+
+def read_from(file: IO[bytes]) -> Iterator[Item]:
+    file.seek(0)
+    for line in file:
+        yield from msgspec.json.decode(line, type=list[Item])
 
 
 def summed_up(items: Iterable[Item], *, with_ids: bool = False) -> Plan:
@@ -93,12 +106,12 @@ def _batches(items: Iterable[Item]) -> Iterator[list[Item]]:
         is_whole = is_whole and not (item.verdict is Verdict.LEFT and item.records)
         if item.step is None or (_concludes(item) and not is_whole):
             continue
-        own_bytes = len(msgspec.msgpack.encode(item.step))
-        if batch and (events + item.step.weight > _EVENTS_MAX or size_bytes + own_bytes > _BYTES_MAX):
+        own_bytes, weight = len(msgspec.msgpack.encode(item.step)), item.step.weight
+        if batch and (events + weight > _EVENTS_MAX or size_bytes + own_bytes > _BYTES_MAX):
             yield batch
             batch, events, size_bytes = [], 0, 0
         batch.append(item)
-        events, size_bytes = events + item.step.weight, size_bytes + own_bytes
+        events, size_bytes = events + weight, size_bytes + own_bytes
     yield batch
 
 
@@ -112,11 +125,16 @@ class _Sender:
 
     def send(self, batch: list[Item]) -> bool:
         """Returns whether to go on."""
-        while batch := [item for item in batch if not (self.refused and _concludes(item))]:
-            steps = [item.step for item in batch if item.step is not None]
+        waiting, size = deque(batch), len(batch)
+        while waiting:
+            batch = [waiting.popleft() for _ in range(min(size, len(waiting)))]
+            batch = [item for item in batch if not (self.refused and (_concludes(item) or item.kind == CLOSINGS))]
+            if not (steps := [item.step for item in batch if item.step is not None]):
+                continue
             self.planned_at, results = self._new.replay(steps, planned_at=self.planned_at)
             if not any(results):
-                break
+                size *= 2
+                continue
             firsts = accumulate((step.weight for step in steps), initial=0)
             place, number = next((place, results[first]) for place, first in enumerate(firsts) if results[first])
             reason = "" if number == STALE else _reason(steps[place], number)
@@ -128,7 +146,9 @@ class _Sender:
                 self.refused.append(batch[place].but(Verdict.LEFT, f"The ledger would refuse it now: {reason}"))
                 if not self._keeps_going:
                     return False
-            batch = batch[place + 1 :]
+            # What follows a refusal was sent in vain, so send little while they are frequent.
+            waiting.extendleft(reversed(batch[place + 1 :]))
+            size = 2 * (place + 1)
         return True
 
 
