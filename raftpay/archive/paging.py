@@ -6,15 +6,17 @@ allows that (`RowQuery.names`).
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
+from functools import lru_cache
 from typing import Final, cast
 
-from msgspec import Raw, Struct, msgpack
+from msgspec import Raw, Struct, msgpack, structs
 
 from raftpay import native
 from raftpay.archive.archive import Archive
 from raftpay.archive.columns import BALANCES
 from raftpay.archive.index.lookup_read import Lookup
-from raftpay.ledger.records import BalanceRecord, TransferRecord
+from raftpay.ledger.days import date_of
+from raftpay.ledger.records import BalanceRecord, SentRecord
 from raftpay.ledger.row import COLUMNS, Movement
 from raftpay.ledger.sealed import AccountRow, AccountRows, RowQuery
 
@@ -23,8 +25,6 @@ _BALANCES: Final = BalanceRecord.__struct_fields__[1:5]
 _CELLS: Final = [*(column.name for column in COLUMNS), *_BALANCES, "currency"]
 # The fields of records that have another name than their cell.
 _RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
-# Rows that have a value in a later column are left to Python, so in compiled code its field has the default.
-_ENCODED: Final = {*(column.name for column in COLUMNS if column.since <= 4), *_BALANCES, "currency"}
 
 
 class Pager:
@@ -84,17 +84,22 @@ def _last_until(lookup: Lookup, entries: range, time: int) -> int | None:
 
 
 def compiled_pager(archive: Archive) -> Pager:
-    transfer = TransferRecord("", "", "", 0, "", 0, "", 0, "", 0, 0, "", {"": ""}, "?", "?")
-    forms = _form_of(transfer), _form_of(BalanceRecord(0, 0, 0, 0, 0, "?"))
-    types = Movement, AccountRow, AccountRows
-    return cast("Pager", native.paging.Pager(archive.lookup, archive.sealed.segment_of_row, types, forms))
+    plain = SentRecord("", "", "", 0, "", 0, "", 0, "", 0, 0, "", {}, "", "")
+    forms = [*map(_form_of, (plain, structs.replace(plain, value_date=date_of(1)), BalanceRecord(0, 0, 0, 0, 0)))]
+    makers = Movement, AccountRow, AccountRows, _encoded_date
+    return cast("Pager", native.paging.Pager(archive.lookup, archive.sealed.segment_of_row, makers, forms))
+
+
+@lru_cache(maxsize=1024)
+def _encoded_date(day: int) -> bytes:
+    return msgpack.encode(date_of(day))
 
 
 def _form_of(record: Struct) -> list[bytes | int]:
     """How such a record is encoded: fixed bytes, and between them the numbers of cells."""
     rest, form = msgpack.encode(record), list[bytes | int]()
     for name, value in msgpack.decode(rest, type=dict[str, Raw]).items():
-        if (cell := _RENAMED.get(name, name)) in _ENCODED:
+        if (cell := _RENAMED.get(name, name)) in _CELLS:
             before, key, rest = rest.partition(msgpack.encode(name))
             form += before + key, _CELLS.index(cell)
             rest = rest[len(value) :]

@@ -13,6 +13,6 @@ class Pager:
         self,
         lookup: Callable[[int], object],
         segment_of_row: Callable[[int], int],
-        types: tuple[type, type, type],
-        forms: tuple[list[bytes | int], list[bytes | int]],
+        makers: tuple[type, type, type, Callable[[int], bytes]],
+        forms: list[list[bytes | int]],
     ) -> None: ...

@@ -24,7 +24,7 @@ cdef extern from *:
 # The columns of ledger/row.py, whose order never changes.
 cdef enum:
     ID, DEBIT, CREDIT, AMOUNT, TIMESTAMP, CODE, FLAGS, REFERENCE, LINK, TARGET_ID, TARGET_AMOUNT, TIMEOUT_S
-    CALLER, METADATA, TRANSACTION_ID, LATER
+    CALLER, METADATA, TRANSACTION_ID, VALUE_DATE, LATER
 
 # Flags of a row (ledger/transfers.py).
 cdef enum:
@@ -47,21 +47,22 @@ include "paging_output.pxi"
 cdef class Pager:
     """As archive.paging.Pager. One piece of work uses it at a time.
 
-    _file, _place, _cells: of the current row. _text: the one that was read last. _reply: _encoded rows, in no list yet.
+    _file, _place, _cells: of the current row. _text: the one that was read last.
+    _reply: the rows that are in no list yet. _encoded: their number.
     """
 
-    cdef object _lookup, _segment_of_row, _Movement, _AccountRow, _AccountRows
-    cdef list _transfer_form, _balance_form
+    cdef object _lookup, _segment_of_row, _Movement, _AccountRow, _AccountRows, _encoded_date
+    cdef list _transfer_form, _dated_form, _balance_form
     cdef Cache _cache
     cdef File _file
     cdef int64 _place, _encoded
     cdef int64[CELLS_MAX] _cells
     cdef Output _text, _reply
 
-    def __cinit__(self, lookup, segment_of_row, types, forms):
+    def __cinit__(self, lookup, segment_of_row, makers, forms):
         self._lookup, self._segment_of_row = lookup, segment_of_row
-        self._Movement, self._AccountRow, self._AccountRows = types
-        self._transfer_form, self._balance_form = forms
+        self._Movement, self._AccountRow, self._AccountRows, self._encoded_date = makers
+        self._transfer_form, self._dated_form, self._balance_form = forms
         self._cache, self._text, self._reply = Cache(), Output(), Output()
 
     def rows(self, int64 account, query, int64 looked_at_max, numbers):
@@ -83,6 +84,7 @@ cdef class Pager:
                 entry = entries.end - 1 - at if newest_first else entries.first + at
                 if len(rows) + self._encoded == limit or looked_at == looked_at_max:
                     next_row = self._file.first + self._cache.place(self._file, entry)
+                    self._file.check(first <= next_row < last)
                     return self._AccountRows(self._flushed(rows), looked_at, next_row)
                 looked_at += 1
                 self._go_to(account, entry)
@@ -179,7 +181,8 @@ cdef class Pager:
         return 0
 
     cdef int _add_caller(self, File file) except -1:
-        cdef int64 number = self._cache.number(file, file.caller_numbers, self._place, file.caller_numbers.size // file.count)
+        cdef int64 width = file.caller_numbers.size // file.count
+        cdef int64 number = self._cache.number(file, file.caller_numbers, self._place, width)
         cdef bytes name = file.callers.get(number)
         if name is None:
             name = self._cache.piece(file, file.column[<int>CALLER].texts, self._cache.text(file, CALLER, number))
@@ -210,7 +213,8 @@ cdef class Pager:
         cdef int cell
         if not with_balances and not self._is_ordinary():
             return False
-        for part in self._balance_form if with_balances else self._transfer_form:
+        cdef list form = self._dated_form if self._cells[<int>VALUE_DATE] else self._transfer_form
+        for part in self._balance_form if with_balances else form:
             if type(part) is bytes:
                 self._reply.put(<bytes>part, len(<bytes>part))
                 continue
@@ -219,6 +223,10 @@ cdef class Pager:
                 self._put_name(names[0], self._cells[cell])
             elif cell == self._file.columns + 4:
                 self._put_name(names[1], self._cells[DEBIT])
+            elif cell == VALUE_DATE:
+                self._file.check(0 <= self._cells[cell] <= 0xFFFF)
+                day = <bytes?>self._encoded_date(self._cells[cell])
+                self._reply.put(day, len(day))
             elif not self._file.column[cell].is_text:
                 self._reply.number(self._cells[cell])
             else:

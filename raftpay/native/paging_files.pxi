@@ -53,7 +53,8 @@ cdef int64 _opened = 0
 cdef class File:
     """Where the parts of an open lookup file are; Lookup.compiled says what it is made from.
 
-    descriptor: -1 if only `pages` can read it. serial: no other has the same. count: of its rows. columns: of ledger/row.py.
+    descriptor: -1 if only `pages` can read it. serial: no other has the same.
+    first, count: of its rows. columns: how many ledger/row.py has.
     """
 
     cdef public int descriptor
@@ -80,7 +81,8 @@ cdef class File:
         for at, described in enumerate(columns):
             self._describe(&self.column[<int>at], described)
         rows, accounts, heads, starts, entries, short_entries, callers = sections
-        self.rows, self.accounts, self.account_heads = self._section(rows), self._section(accounts), self._section(heads)
+        self.rows, self.accounts = self._section(rows), self._section(accounts)
+        self.account_heads = self._section(heads)
         self.entry_starts, self.caller_numbers = self._section(starts), self._section(callers)
         self.entries, self.entry_bytes = self._section(entries if entries[1] else short_entries), 4 if entries[1] else 3
 
@@ -188,7 +190,8 @@ cdef class Cache:
         cdef int64 at = self._place_of_account(file, account)
         if at == 0:
             return Span(0, 0)
-        cdef Span span = Span(self.number(file, file.entry_starts, at - 1, 4), self.number(file, file.entry_starts, at, 4))
+        cdef Section starts = file.entry_starts
+        cdef Span span = Span(self.number(file, starts, at - 1, 4), self.number(file, starts, at, 4))
         if first > file.first:
             span.first = self._first_from(file, span, first - file.first)
         if last < file.first + file.count:

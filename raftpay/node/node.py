@@ -31,6 +31,7 @@ from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
 from raftpay.storage.restore_point import may_follow
 from raftpay.storage.standby_note import follows, noted_key
+from raftpay.wire.file_limit import spare_files
 from raftpay.wire.tls import NodeTls
 
 # Imported only where they are configured: their libraries take time and memory.
@@ -117,6 +118,7 @@ class Node:
                 config = replace(config, standby=StandbyConfig(config.backup.target, noted_key(directory.disk)))
             replica = Replica.open(directory.disk, _replica_options(config, sizes))
             opened.callback(replica.close)
+            replica.archive.open_max += spare_files(config.limits.connections_max)
             replica.join(options, RaftParts(clock_ns=clock_ns))
             node = cls(config, name, replica, NodeParts(), opened)
         try:

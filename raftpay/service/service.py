@@ -334,8 +334,12 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
         _NONE,
         lambda asked: len(asked.ids),
     ),
-    Operations.account_transfers: _query(lambda ledger, _, q: ledger.queries.account_transfers(q.query), _QUERIED),
-    Operations.account_balances: _query(lambda ledger, _, q: ledger.queries.account_balances(q.query), _QUERIED),
+    Operations.account_transfers: _query(
+        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=False), _QUERIED
+    ),
+    Operations.account_balances: _query(
+        lambda ledger, _, q: ledger.queries.account_reply(q.query, with_balances=True), _QUERIED
+    ),
     Operations.balance_at: _query(lambda ledger, _, q: ledger.queries.balance_at(q.account_id, q.time), _NAMED),
     Operations.query_transfers: _query(lambda ledger, at, q: ledger.queries.query_transfers(q.query, at.prefix), _NONE),
     Operations.open_holds: _query(

@@ -388,24 +388,19 @@ def test_a_page_looks_at_as_many_rows_on_both_sides_of_the_border(
 
 
 @pytest.mark.parametrize("newest_first", [False, True], ids=["oldest first", "newest first"])
-@pytest.mark.parametrize("span", [1, 6, 64])
-def test_a_page_of_an_account_walks_a_bounded_span_on_both_sides_of_the_border(
-    span: int, newest_first: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_page_of_an_account_continues_from_any_row_on_both_sides_of_the_border(newest_first: bool) -> None:
+    """The cursors of 0.3.0 may name a row of other accounts."""
     pair = Pair()
     for first in range(0, 70, 10):
         pair.send(*(Transfer(f"t{i}", "a" if i in (3, 4, 60) else "b", "c", 1) for i in range(first, first + 10)))
     assert pair.dropping._books.transfers.base > 30
-    query = AccountQuery("a", newest_first=newest_first)
-    (whole,) = pages(pair.keeping.account_transfers, query, 100)
 
-    monkeypatch.setattr(queries, "SPAN_PER_PAGE_MAX", span)
-    for limit in (1, 100):
-        of_dropping = list(pages(pair.dropping.account_transfers, query, limit))
+    for row in range(72):
+        query = AccountQuery("a", newest_first=newest_first, cursor=f"h{'n' if newest_first else 'o'}{row}")
+        rest = [i for i in (60, 4, 3) if i <= row] if newest_first else [i for i in (3, 4, 60) if i >= row]
 
-        assert [item for page in of_dropping for item in page.items] == whole.items
-        assert len(of_dropping) >= 70 // span
-        assert of_dropping == list(pages(pair.keeping.account_transfers, query, limit))
+        assert [item.id for item in pair.dropping.account_transfers(query).items] == [f"t{i}" for i in rest]
+        assert pair.dropping.account_transfers(query) == pair.keeping.account_transfers(query)
 
 
 @pytest.mark.parametrize("newest_first", [False, True], ids=["oldest first", "newest first"])

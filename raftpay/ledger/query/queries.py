@@ -54,9 +54,6 @@ TRANSFERS_PER_PAGE_MAX: Final = 2048
 # The same for a page of one account. Its rows may be far apart, and then each is read separately.
 ACCOUNT_ROWS_PER_PAGE_MAX: Final = 1024
 ACCOUNT_ITEMS_PER_PAGE_MAX: Final = 256
-# The range of rows, of all accounts, that such a page searches for its account: 64 segments of the usual size, because
-# a segment without any of its rows may still cost a read. Counted in rows, so that it is the same on every node.
-SPAN_PER_PAGE_MAX: Final = 64 * 131_072
 # A page ends once it has so many characters of metadata.
 METADATA_PER_PAGE_MAX: Final = 512 * 1024
 
@@ -242,6 +239,17 @@ class Queries:
         answer, cursor = yield from self._account_rows(query, with_balances=True)
         return Page([_balance(row) for row in answer.rows], cursor)
 
+    def account_reply(self, query: AccountQuery, *, with_balances: bool) -> Slices[Page[object]]:
+        """Either of these pages, good only for being encoded: see RowQuery.names."""
+        answer, cursor = yield from self._account_rows(query, with_balances=with_balances, is_reply=True)
+        items = list[object](answer.rows)
+        if left := {at: row for at, row in enumerate(items) if type(row) is AccountRow}:
+            rows = left.values()
+            made = map(_balance, rows) if with_balances else (yield from self._records([row.movement for row in rows]))
+            for at, record in zip(left, made, strict=True):
+                items[at] = record
+        return Page(items, cursor)
+
     def balance_at(self, account_id: str, time: int) -> Slices[BalanceRecord | None]:
         """None if there is no such account, or there was none yet at `time`."""
         account = self._books.accounts.rows.get(account_id)
@@ -350,7 +358,9 @@ class Queries:
     def trial_balance(self) -> Slices[list[CurrencyTotals]]:
         return trial_balance(self._books.accounts, self._books.transfers)
 
-    def _account_rows(self, query: AccountQuery, *, with_balances: bool) -> Slices[tuple[AccountRows, str]]:
+    def _account_rows(
+        self, query: AccountQuery, *, with_balances: bool, is_reply: bool = False
+    ) -> Slices[tuple[AccountRows, str]]:
         """The rows that a page shows, and the cursor after them."""
         check_limit(query.limit)
         if query.direction not in get_args(Direction):
@@ -362,8 +372,7 @@ class Queries:
             return AccountRows((), 0, None), ""
         first = yield from self._behind(account, query.time_from - 1)
         last = yield from self._behind(account, query.time_to)
-        span = _resumed((first, last), cursor, newest_first=newest_first)
-        (first, last), rest = _page_of(span, SPAN_PER_PAGE_MAX, newest_first=newest_first)
+        first, last = _resumed((first, last), cursor, newest_first=newest_first)
         answer = yield from self._all.account_rows(
             account,
             RowQuery(
@@ -376,11 +385,11 @@ class Queries:
                 time_from=query.time_from,
                 time_to=query.time_to,
                 with_balances=with_balances,
+                names=(self._books.accounts.ids, self._books.accounts.currencies) if is_reply else None,
             ),
             looked_at_max=ACCOUNT_ROWS_PER_PAGE_MAX,
         )
-        next_row = rest if answer.next_row is None else answer.next_row
-        return answer, write_cursor(_HISTORY, next_row, newest_first=newest_first)
+        return answer, write_cursor(_HISTORY, answer.next_row, newest_first=newest_first)
 
     def _behind(self, account: int, time: int) -> Slices[int]:
         """The row after the account's last one at or before `time`."""
@@ -394,7 +403,8 @@ class Queries:
 
     def _records(self, rows: Sequence[Movement]) -> Slices[list[TransferRecord]]:
         """With the present status of holds."""
-        statuses = iter((yield from self._all.statuses([row for row in rows if row.flags & PENDING])))
+        holds = [row for row in rows if row.flags & PENDING]
+        statuses = iter((yield from self._all.statuses(holds)) if holds else ())
         return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
 
     def record_of(self, movement: Movement, status: PendingStatus) -> TransferRecord:
