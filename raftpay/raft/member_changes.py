@@ -35,6 +35,7 @@ from raftpay.raft.membership import Membership
 from raftpay.raft.replication import Replication
 from raftpay.raft.spares import Spares
 from raftpay.raft.stock_engine import StockEngine
+from raftpay.raft.versions import finished
 
 
 @dataclass(slots=True)
@@ -84,6 +85,10 @@ class MemberChanges:
         """Remove a node, but not this one: hand over leadership first. done, errors: as for `add`."""
         self._change(lambda members: self._without(members, name), done)
 
+    def finish_upgrade(self, version: int, done: Done) -> None:
+        """Give all members this command version, whoever holds an older one. done, errors: as for `add`."""
+        self._change(lambda members: finished(members, self._membership.in_touch(), version), done)
+
     def _change(self, change: Callable[[Members], Members], done: Done) -> None:
         if not self._stock.is_ready:
             raise NotLeaderError(self._stock.leader)
@@ -96,7 +101,8 @@ class MemberChanges:
         if (new.is_spare or new.zone) and membership.command_version < SPARES_VERSION:
             raise MembershipError(
                 f"spares, zones of new members and `member replace` need command version {SPARES_VERSION}, and the "
-                f"cluster has {membership.command_version}. Finish the upgrade, or use `member add` and `member remove`"
+                f"cluster has {membership.command_version}. Upgrade all nodes (and `raftpay upgrade finish` if that "
+                "is held), or use `member add` and `member remove`"
             )
         if new.is_spare and not new.zone and all(map(membership.zone_of, members)):
             raise MembershipError(f"all members have a zone, so {name} needs one too: add --zone")

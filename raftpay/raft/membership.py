@@ -6,6 +6,7 @@ PySyncObj, no messages.
 
 from collections.abc import Iterable
 
+from raftpay.raft import versions
 from raftpay.raft.log import RaftLog
 from raftpay.raft.members import SPARES_VERSION, Members, voters
 from raftpay.raft.messages import PROTOCOL_VERSION, Hello
@@ -29,8 +30,8 @@ class Membership:
         self._counted: frozenset[str] = frozenset()
         self._counts_self = False
         self._voters_count = 0
-        # The newest that every member can apply.
-        self.command_version = 0
+        # The newest that every member can apply, and the highest that this has been, as far as the log tells.
+        self.command_version = self._reached_version = 0
 
     # ---- the configuration
 
@@ -91,12 +92,13 @@ class Membership:
             log.hard_state.incarnation,
             log.is_fresh,
             self.index,
-            options.command_version,
+            min(options.held_version, self.command_version or options.held_version) or options.command_version,
             log.founding_id,
             log.getCurrentTerm(),
             log.journal.last_index,
             self.promises.of(receiver),
             knows_pings=True,
+            known_version=options.command_version,
         )
 
     def met(self, hello: Hello) -> bool:
@@ -111,7 +113,14 @@ class Membership:
     def in_touch(self) -> dict[str, Hello]:
         """The latest hello of this node and of every peer that is connected to us."""
         met = {name: self.hellos[name] for name in sorted(self.heard) if name in self.hellos}
-        return met | {self._name: self.hello(self._name)}
+        met[self._name] = self.hello(self._name)
+        return {name: versions.as_counted(hello, self._reached_version) for name, hello in met.items()}
+
+    @property
+    def holders(self) -> list[str]:
+        """The members that hold an upgrade, of those that this node has met since its start."""
+        hellos = self.hellos | {self._name: self.hello(self._name)}
+        return versions.holders((hellos[name] for name in self.members if name in hellos), self._reached_version)
 
     def renew(self) -> None:
         """Take a new incarnation: this node has forgotten the old one's promises. It starts over as a learner."""
@@ -122,11 +131,12 @@ class Membership:
 
     def _count(self) -> None:
         voting = voters(self.members)
-        met = [member.command_version for member in self.members.values() if member.incarnation]
-        self.command_version = min(met, default=0)
+        self.command_version = versions.version_of(self.members)
         if any(member.is_spare for member in self.members.values()):
             # A node that returns with an older release stops at the next command, rather than misread a spare.
             self.command_version = max(self.command_version, SPARES_VERSION)
+        earlier = map(versions.version_of, self._log.configurations.since(0))
+        self._reached_version = max([self.command_version, *earlier])
         self._voters_count = len(voting)
         self._counts_self = (
             self._name in voting and self.members[self._name].incarnation == self._log.hard_state.incarnation

@@ -38,6 +38,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     members_index: of the sender's configuration, 0 for none. command_version: the newest that it can apply.
     founding_id: of the founding that its data directory belongs to, 0 for none yet. term, last_index: on its disk.
     known: what the sender knows of the receiver (promises.py). knows_pings: False in releases that cannot decode one.
+    known_version: above command_version if it holds an upgrade (versions.py); 0 in releases that cannot.
     """
 
     version: int
@@ -54,6 +55,7 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     last_index: Count
     known: Promise = Promise(0, 0, 0)
     knows_pings: bool = False
+    known_version: Count = 0
 
 
 class HelloReply(Struct, frozen=True, array_like=True, tag=2):

@@ -290,6 +290,10 @@ class RaftNode:
         """The newest that every member can apply; 0 while no configuration is known."""
         return self._engine.membership.command_version
 
+    @property
+    def upgrade_holders(self) -> list[str]:
+        return self._engine.membership.holders
+
     def addresses(self) -> dict[str, str]:
         """Where to dial the others."""
         return self._engine.membership.addresses(self._engine.commit_index)
@@ -397,6 +401,10 @@ class RaftNode:
             await self.transfer_leadership(self.options.election_timeout_max_s * 4)
             raise NotLeaderError(self.leader)
         await self._proposed(lambda done: self._engine.changes.remove(name, done))
+
+    async def finish_upgrade(self) -> None:
+        """End a hold (versions.py); returns once that is committed. Raises like `add_member`."""
+        await self._proposed(partial(self._engine.changes.finish_upgrade, self.options.command_version))
 
     async def read_barrier(self) -> None:
         """Return when this node's state is as new as any answer that any node gave before the call.

@@ -16,7 +16,7 @@ class RaftOptions:
     clients: client addresses by name, told to the others. founders: the members of the first configuration.
     spares: the founders without a vote. replace_after_s: a spare replaces a voter that is silent for so long.
     zones: by name, from the cluster file. leader_zone: members that were added in this zone are preferred leaders too.
-    command_version: the newest that this node can apply.
+    command_version: the newest that this node can apply. held_version: the one that it holds (versions.py), or 0.
     election_timeout_min_s, _max_s: a follower that hears nothing for a random time between them stands for election.
     heartbeat_s: how often an idle leader speaks; less than a third of election_timeout_min_s.
     election_round_trips_min: on long links these three grow until a follower waits for so many round trips (pace.py).
@@ -50,6 +50,7 @@ class RaftOptions:
     steps_aside: bool = True
     step_aside_s: float = 8.0
     command_version: int = 1
+    held_version: int = 0
     clock_error_max_s: float = 10.0
     listen: str = ""
     tls: NodeTls | None = field(default=None, compare=False)

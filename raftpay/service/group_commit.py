@@ -56,7 +56,8 @@ CLOSED: Final = (
 FOLLOWS: Final = "this is a standby, which takes no payments. Nothing was written: use the cluster that it follows"
 TOO_EARLY: Final = (
     "{} cannot be used until every member of the cluster has command version {}, and one still has {}. Nothing was "
-    "written: upgrade all nodes (`raftpay status` shows their releases), then send it again"
+    "written: upgrade all nodes (`raftpay status` shows their releases), end a hold with `raftpay upgrade finish`, "
+    "then send it again"
 )
 NO_ROOM: Final = "{}. Nothing was written. Reads go on, and payments resume by themselves once space is freed"
 ENDED: Final = "another cluster has taken over this ledger. Nothing was written: use the addresses of its nodes"

@@ -324,7 +324,8 @@ class Following:
         """Raise StorageError if the nodes of this cluster could not take the entry."""
         raft, what = self._replica.raft, f"log entry {entry.index:,} of the cluster that is followed"
         if entry.payload[:1] == REGULAR and not is_known(entry.payload[1:], raft.command_version):
-            raise StorageError(f"{what} was written by a newer release: upgrade all nodes of this standby")
+            cure = "run `raftpay upgrade finish` here" if raft.upgrade_holders else "upgrade all nodes of this standby"
+            raise StorageError(f"{what} was written by a newer release: {cure}")
         if len(encode_followed(entry.index, entry.payload)) > raft.options.entry_bytes_max:
             raise StorageError(f"{what} is too long: set message_bytes_max as in that cluster's file")
 
