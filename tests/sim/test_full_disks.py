@@ -5,7 +5,7 @@ import pytest
 from raftpay.sim import full_disks
 from raftpay.sim.run import Plan, simulate
 from raftpay.sim.story import LEASE_S, Story
-from raftpay.storage.room import Room
+from raftpay.storage import files
 
 
 @pytest.fixture(autouse=True)
@@ -21,12 +21,8 @@ def test_the_ledger_stays_readable_and_payments_resume(nodes, story) -> None:
     assert outcome.counts.restarts == nodes
 
 
-def test_a_journal_that_cannot_use_its_reserve_is_found(monkeypatch) -> None:
-    def take(room, name, size, *, size_min):
-        room.is_full = True
-        return room._ordinary(name, max(size, size_min))
-
-    monkeypatch.setattr(Room, "take", take)
+def test_a_reserve_that_is_given_up_all_at_once_is_found(monkeypatch) -> None:
+    monkeypatch.setattr(files, "release", lambda disk, _size: disk.remove("reserve"))
 
     outcomes = (simulate(Plan(seed, requests=20, kinds=("full",), only=())) for seed in range(1, 9))
 
