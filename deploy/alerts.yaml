@@ -100,6 +100,14 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} cannot back up"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#cannot_back_up"
+      - alert: RaftpayBackupUntested
+        expr: >-
+          min by (job) (raftpay_backup_verified_age_seconds) > 36 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the backup has not been restored lately"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#backup_untested"
       - alert: RaftpayStandbyOrphaned
         expr: >-
           max by (job) (raftpay_condition{condition="standby_orphaned"} == 1)

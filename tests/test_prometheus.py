@@ -40,6 +40,7 @@ SYMPTOMS = {
     "NoLeader": ("raftpay_is_leader", "1", "0"),
     "RefusesPayments": ("raftpay_is_refusing", "0", "1"),
     "BackupStalled": ("raftpay_backup_behind_seconds", "1", "90"),
+    "BackupUntested": ("raftpay_backup_verified_age_seconds", "90000", "140000"),
     "NodeDown": ("raftpay_sample_age_seconds", "0.5", "40"),
     "PeerDisconnected": ("raftpay_peer_is_connected", "1", "0"),
     "NotReady": ("raftpay_is_ready", "1", "0"),
@@ -81,6 +82,7 @@ SCRAPED = [
     ("GatewayFailing", SERVED | {"raftpay_gateway_requests_total{code='unavailable'}": "0+10x20"}),
     ("", SERVED | {"raftpay_gateway_requests_total{code='declined'}": "0+90x20"}),
     ("", BEHIND),
+    ("BackupUntested", {"raftpay_backup_verified_age_seconds": " ".join(["Inf"] * 21)}),
     ("BackupStalled NotReady", BEHIND | {"raftpay_is_ready{instance='b'}": "0x20"}),
     (
         "BackupStalled CannotBackUp",

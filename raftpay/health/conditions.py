@@ -188,6 +188,15 @@ CONDITIONS: Final = {
         effect="If it is left to do so, the backup stalls, and payments may stop.",
         sign=signs.cannot_back_up,
     ),
+    "backup_untested": HealthCondition(
+        "the backup has not been restored lately",
+        Alert("BackupUntested", "15m", "min by (job) (raftpay_backup_verified_age_seconds) > 36 * 3600"),
+        "Look at the daily test: `systemctl status raftpay-verify.timer raftpay-verify`, or `kubectl get jobs`. Run "
+        "`raftpay backup verify --from URL`, with the right to write there.",
+        when="No `backup verify` has succeeded for 36 hours, or none since the cluster was bootstrapped, restored or "
+        "promoted. This is only an alert; `raftpay status` prints the age.",
+        effect="Nothing shows that a restore would work.",
+    ),
     "standby_orphaned": HealthCondition(
         "this standby follows a ledger that was replaced",
         Alert("StandbyOrphaned", "1m"),

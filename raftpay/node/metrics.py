@@ -140,10 +140,13 @@ def of_status(status: NodeStatus, *, is_ready: bool) -> Iterator[Metric]:
     behind = GaugeMetricFamily("raftpay_standby_behind_seconds", "Age of a standby's newest entry, on its leader")
     if status.leads and status.following and status.following.time:
         behind.add_metric([], max(0.0, time.time() - status.following.time / 1e9))
+    tested = GaugeMetricFamily("raftpay_backup_verified_age_seconds", "Age of the last good restore test, or +Inf")
+    if shipping and shipping.verified_ns is not None and status.epoch.is_open:
+        tested.add_metric([], max(0.0, time.time() - shipping.verified_ns / 1e9) if shipping.verified_ns else inf)
     conditions = GaugeMetricFamily("raftpay_condition", "Whether this node finds that it holds", labels=["condition"])
     for name, evidence in shown_by(status).items():
         conditions.add_metric([name], bool(evidence))
-    yield from (ledger, behind, conditions)
+    yield from (ledger, behind, tested, conditions)
 
 
 def _values(sample: Sample) -> Iterator[tuple[str, About, list[str], dict[str, float]]]:

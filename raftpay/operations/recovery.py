@@ -20,6 +20,7 @@ class ShippingInfo(Struct, frozen=True):
     has_caught_up: False if that has not been so since the node started; behind_s then counts from its start.
     damage: a damaged object that this node has found there and cannot replace, or "".
     failure: why this node has been unable to back up for some seconds, even if that is not its task; or "".
+    verified_ns: when `backup verify` last rebuilt this ledger; 0 for never, None if the node does not know.
     """
 
     is_shipping: bool
@@ -28,6 +29,7 @@ class ShippingInfo(Struct, frozen=True):
     has_caught_up: bool = True
     damage: str = ""
     failure: str = ""
+    verified_ns: int | None = None
 
 
 class EpochInfo(Struct, frozen=True):

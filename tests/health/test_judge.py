@@ -167,7 +167,8 @@ def test_every_condition_has_a_case():
     measured = {one.condition for make, _, _ in SICK.values() for one in make(Story()).diagnosis().findings}
 
     # These have tests of their own.
-    assert CONDITIONS.keys() - measured - {name for name, _, _ in REPORTED} == {"unobserved", "gateway_failing"}
+    others = {"unobserved", "gateway_failing", "backup_untested"}
+    assert CONDITIONS.keys() - measured - {name for name, _, _ in REPORTED} == others
 
 
 def test_every_cause_has_a_case():

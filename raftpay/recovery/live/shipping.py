@@ -22,6 +22,7 @@ from raftpay.recovery.blocks import PAGE, UNKNOWN, Block, by_first, continuing, 
 from raftpay.recovery.live.keeping import Keeping, Progress
 from raftpay.recovery.live.lanes import Lane, rest
 from raftpay.recovery.live.target import READ_BYTES_MAX, Target
+from raftpay.recovery.live.verifications import Verifications
 from raftpay.recovery.taking import another_log
 from raftpay.storage.journal import Entry
 
@@ -76,6 +77,7 @@ class Shipping:
         self._is_stale, self._is_standing_in = True, False
         self._short: list[Sequence[Entry]] = []
         self._progress = Progress()
+        self.verifications = Verifications(target)
         # A long snapshot must not hold up the log.
         self._lane, self._keeping = Lane(target.replica, target.outside.threads), Keeping(target, name, self._progress)
 
@@ -87,6 +89,7 @@ class Shipping:
     async def stop(self) -> None:
         await self._lane.stop()
         await self._keeping.stop()
+        await self.verifications.stop()
 
     @property
     def problem(self) -> str:
@@ -99,7 +102,8 @@ class Shipping:
         behind_s = self._now_s() - min(self._complete_s, self._keeping.broken_s)
         problem = self.problem or self._keeping.problem
         failure = self._lane.lasting_problem or self._keeping.failure
-        return ShippingInfo(is_shipping, behind_s, problem, self._has_caught_up, self._keeping.damage, failure)
+        damage, verified_ns = self._keeping.damage, self.verifications.last_ns
+        return ShippingInfo(is_shipping, behind_s, problem, self._has_caught_up, damage, failure, verified_ns)
 
     @property
     def shipped_index(self) -> int:
