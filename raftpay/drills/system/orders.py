@@ -16,11 +16,14 @@ from raftpay.payments.iso20022 import sample
 CURRENCY: Final = "EUR"
 # The name in the shop's token, which is limited to accounts that begin with it.
 SHOP: Final = "shop"
+# The name in its second token, which may force.
+DISPUTES: Final = "disputes"
 # An operator opens these, without limits.
 FLOAT: Final = "shop:float"
 FEES: Final = "shop:fees"
 SUPPLIER: Final = "supplier"
 ISO_PATH: Final = "/v1/iso20022"
+_DAY: Final = "2024-02-29"
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +31,7 @@ class Write:
     """One HTTP request. lines: the transfers that it makes; an ISO payment goes by its end-to-end id.
 
     moves: they move money, unlike a hold or a void. is_refused: the ledger must refuse it, now and for ever.
+    by: whose token sends it. value_date: that its transfers must have, or "".
     """
 
     id: str
@@ -37,6 +41,8 @@ class Write:
     lines: tuple[Line, ...] = ()
     moves: bool = True
     is_refused: bool = False
+    by: str = SHOP
+    value_date: str = ""
 
 
 def order(name: str, price: int) -> Iterator[Write]:
@@ -50,19 +56,36 @@ def order(name: str, price: int) -> Iterator[Write]:
         yield _put("accounts", account, {"currency": CURRENCY, "overdraft_limit": "0"})
     yield replace(_transfer(line("fee", wallet, FEES)), lines=(), is_refused=True)
     yield replace(_message(line("early", wallet, SUPPLIER)), lines=(), is_refused=True)
-    yield _transfer(line("top-up", FLOAT, wallet, 6 * price))
+    top_up = line("top-up", FLOAT, wallet, 6 * price)
+    yield replace(_put("transfers", top_up.id, {**_leg(top_up), "value_date": _DAY}, top_up), value_date=_DAY)
     yield _transfer(line("fee-again", wallet, FEES))
-    hold = line("hold", wallet, SUPPLIER, 2 * price)
+    hold, part = line("hold", wallet, SUPPLIER), line("part", wallet, SUPPLIER, price + 1)
     yield replace(_put("holds", hold.id, {**_leg(hold), "flags": ["maker_only"]}, hold), moves=False)
+    raised = _post(f"holds/{hold.id}/adjust", {"total": str(3 * price)}, line("raise", wallet, SUPPLIER))
+    yield replace(raised, moves=False)
+    yield _post(f"holds/{hold.id}/post", {"amount": str(part.amount), "flags": ["keep_rest"]}, part)
     legs = line("sale/0", wallet, seller), line("sale/1", wallet, FEES, 1 + price // 10)
-    yield _put("transactions", f"{name}-sale", {"legs": [_leg(leg) for leg in legs]}, *legs)
+    held = [{**_leg(leg), "flags": ["pending"]} for leg in legs]
+    yield replace(_put("transactions", f"{name}-sale", {"legs": held}, *legs), moves=False)
+    yield _post(
+        f"transactions/{name}-sale/post", {}, *(leg._replace(id=f"{name}-sold/{at}") for at, leg in enumerate(legs))
+    )
     yield _message(line("payout", seller, SUPPLIER))
+    # The seller has nothing left, so only force gets the money back.
+    dispute = f"transfers/{name}-sold%2F0/reverse"
+    yield replace(_post(dispute, {"flags": ["forced", "take_rest"]}, line("chargeback", seller, wallet)), by=DISPUTES)
+    yield _transfer(line("cover", FLOAT, seller, price + 1))
+    closing = (line(f"close/{at}", seller, FEES, amount) for at, amount in enumerate((1, 0, 0)))
+    yield replace(_post(f"accounts/{seller}/close", {"credit_account": FEES}, *closing), by=DISPUTES)
     if price % 4:
-        post = line("capture", wallet, SUPPLIER)
-        yield Write(post.id, "POST", f"/v1/holds/{hold.id}/post", json.dumps({"amount": str(price)}), (post,))
+        yield _post(f"holds/{hold.id}/post", {"amount": str(price)}, line("capture", wallet, SUPPLIER))
     else:
-        void = hold._replace(id=f"{name}-void")
-        yield Write(void.id, "POST", f"/v1/holds/{hold.id}/void", "{}", (void,), moves=False)
+        yield replace(_post(f"holds/{hold.id}/void", {}, line("void", wallet, SUPPLIER, 2 * price - 1)), moves=False)
+
+
+def _post(path: str, body: dict[str, object], *lines: Line) -> Write:
+    """Its key is the id of its transfer, or of the transaction whose legs these are."""
+    return Write(lines[0].id.partition("/")[0], "POST", f"/v1/{path}", json.dumps(body), lines)
 
 
 def _leg(line: Line) -> dict[str, object]:

@@ -17,7 +17,7 @@ from raftpay.drills.load import Place
 from raftpay.drills.picture.timeline import Span, longest_gap
 from raftpay.drills.recovering import nodes_of
 from raftpay.drills.report import Course, Payments, Strike
-from raftpay.drills.system.orders import CURRENCY, FEES, ISO_PATH, Write
+from raftpay.drills.system.orders import CURRENCY, DISPUTES, FEES, ISO_PATH, Write
 from raftpay.drills.system.receiver import Receiver, serving
 from raftpay.drills.system.shop import Answer, Shop, understand
 from raftpay.drills.system.sites import CLUSTER_ID, PATIENCE_S, Automation, Site, Sites, wait_until
@@ -41,7 +41,7 @@ class System:
     course: Course
     told: list[Write] = field(default_factory=list)
     exports: int = 1
-    token: str = ""
+    tokens: tuple[str, str] = ("", "")
 
     @property
     def export_target(self) -> Path:
@@ -51,7 +51,7 @@ class System:
     def rehearsal(self, title: str, dice: random.Random, step: int, at: Sequence[Site] = ()) -> "Iterator[Rehearsal]":
         """With a new shop, which uses the gateways of those sites, or both. title: begins its findings."""
         gateways = [site.gateway_port for site in at or (self.sites.live, self.sites.other)]
-        with Shop(f"{dice.getrandbits(32):08x}", Place(self.sites.addresses), gateways, self.token) as shop:
+        with Shop(f"{dice.getrandbits(32):08x}", Place(self.sites.addresses), gateways, *self.tokens) as shop:
             now, lead = Rehearsal(self, shop, step), title and f"{title}: "
             try:
                 yield now
@@ -66,7 +66,8 @@ def built(folder: Path, course: Course, times: Automation | None = None) -> Iter
     receiver = Receiver()
     with serving(receiver) as url, closing(Sites(folder, webhook_url=url, secret=receiver.secret)) as sites:
         course.cluster_id, course.target = CLUSTER_ID, (folder / "backup").as_uri()
-        yield System(sites, receiver, course, token=sites.build(times))
+        tokens = sites.build(times), sites.grant(DISPUTES, "--role=payer", "--with=force")
+        yield System(sites, receiver, course, tokens=tokens)
 
 
 class Rehearsal:

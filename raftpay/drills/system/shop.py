@@ -20,7 +20,7 @@ from typing import Final
 from raftpay.client import AsyncClient
 from raftpay.drills.load import Place, Schedule
 from raftpay.drills.payers import SILENCE_MAX_S, Background
-from raftpay.drills.system.orders import ISO_PATH, Write, order
+from raftpay.drills.system.orders import DISPUTES, ISO_PATH, SHOP, Write, order
 from raftpay.drills.system.web import NO_REPLY, fetch
 from raftpay.errors import LocalClusterError, OutcomeUnknown
 
@@ -54,14 +54,14 @@ def understand(status: int, body: str) -> Answer:
 class Shop(Background):
     """Takes orders within the context. `finish` completes them, so that no hold stays open.
 
-    name: begins its ids, and seeds its prices. gateways: their ports.
+    name: begins its ids, and seeds its prices. gateways: their ports. forcing: its token for disputes.
     told: the writes that were answered as they should be, in that order, with the time in nanoseconds.
     surprises: all other final answers. _waiting: how many customers wait for `go_on`.
     """
 
-    def __init__(self, name: str, place: Place, gateways: Sequence[int], token: str) -> None:
+    def __init__(self, name: str, place: Place, gateways: Sequence[int], token: str, forcing: str = "") -> None:
         super().__init__(place, Schedule(math.inf, _WRITES_PER_S, clock=time.monotonic), _CUSTOMERS)
-        self._gateways, self._token = list(gateways), token
+        self._gateways, self._tokens = list(gateways), {SHOP: token, DISPUTES: forcing}
         dice = random.Random(name)
         self._orders = (order(f"{name}-{number}", dice.randint(100, 99_999)) for number in itertools.count(1))
         self.told: list[tuple[Write, int]] = []
@@ -117,7 +117,7 @@ class Shop(Background):
     def _send(self, write: Write) -> Answer:
         is_iso = write.path == ISO_PATH
         headers = {
-            "Authorization": f"Bearer {self._token}",
+            "Authorization": f"Bearer {self._tokens[write.by]}",
             "Content-Type": f"application/{'xml' if is_iso else 'json'}",
         }
         if write.method == "POST" and not is_iso:

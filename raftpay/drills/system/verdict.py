@@ -7,7 +7,7 @@ from subprocess import CompletedProcess
 from typing import Final, NamedTuple
 
 from raftpay.drills.judge import ALL_THERE, Finding, Line, Tally, finding, too_many
-from raftpay.drills.system.orders import CURRENCY, SHOP, Write
+from raftpay.drills.system.orders import CURRENCY, Write
 from raftpay.ledger import AccountRecord, TransferRecord
 from raftpay.payments.iso20022.values import END_TO_END_ID
 
@@ -49,22 +49,23 @@ def lacking(told: Iterable[Write], transfers: Iterable[TransferRecord]) -> list[
 
 
 def agreement(seen: Evidence) -> list[Finding]:
-    records, tally = {name_of(one): one for one in seen.transfers}, Tally()
+    asked = [one for one in seen.transfers if not one.is_successor]
+    records, tally = {name_of(one): one for one in asked}, Tally()
     for write in seen.told:
         for line in write.lines:
             found = records.get(line.id)
             tally.enter(line if found is None else line._replace(id=found.id), found)
             if write.moves:
                 tally.count(line)
-    sent = {line.id for write in seen.told for line in write.lines}
+    sent = {line.id: write for write in seen.told for line in write.lines}
     accounts = sorted({*tally.debits, *tally.credits, *(one.id for one in seen.accounts)})
-    altered = [*tally.altered, *(one.id for name, one in records.items() if name in sent and one.by != SHOP)]
+    altered = [*tally.altered, *(one.id for name, one in records.items() if name in sent and _differs(one, sent[name]))]
     refused = sum(write.is_refused for write in seen.told)
     return [
         finding("each answer to the application was right", seen.surprises, f"{refused:,} refusals among them"),
         finding(ALL_THERE, tally.missing, f"{len(sent):,} transfers", "missing"),
         finding("each says what was sent, and by whom", altered, "accounts, amounts and makers equal"),
-        finding("nothing is doubled, and nothing else paid", too_many(map(name_of, seen.transfers), sent), "each once"),
+        finding("nothing is doubled, and nothing else paid", too_many(map(name_of, asked), set(sent)), "each once"),
         finding(
             "application and ledger agree to the cent",
             tally.unequal(accounts, seen.accounts),
@@ -73,6 +74,10 @@ def agreement(seen: Evidence) -> list[Finding]:
         _agrees("receiver", seen.received, accounts, seen),
         _agrees("export", seen.exported, accounts, seen),
     ]
+
+
+def _differs(record: TransferRecord, write: Write) -> bool:
+    return record.by != write.by or write.value_date not in ("", str(record.value_date))
 
 
 def _agrees(party: str, bookings: Sequence[Booking], accounts: Sequence[str], seen: Evidence) -> Finding:

@@ -66,6 +66,7 @@ def test_four_parties_that_agree_pass():
         ({"transfers": [HOLD, POST, PAYOUT, transfer("mistake", 1)]}, "nothing is doubled"),
         ({"accounts": [ANN, account("bob", 0, 76)]}, "application and ledger"),
         ({"accounts": [replace(ANN, debits_pending=100), BOB]}, "application and ledger"),
+        ({"told": [*RIGHT.told[:2], write("payout", 5, value_date="2024-02-29")]}, "each says what was sent"),
         ({"accounts": [ANN]}, "application and ledger"),
     ],
 )
