@@ -11,6 +11,8 @@ themselves (service/authority.py); connection.py asks them. Rules:
 from collections.abc import Iterable
 from typing import Final, get_args
 
+from msgspec.structs import asdict
+
 from raftpay.operations import EpochInfo, NodeStatus, Standing, Welcome
 
 _STANDINGS: Final = get_args(Standing)
@@ -30,6 +32,17 @@ def standing_of(node: NodeStatus | Welcome) -> str:
     if node.following is not None:
         return "standby"
     return "leaderless" if node.leader is None else "live" if epoch.is_open else "unopened"
+
+
+def greeting_of(status: NodeStatus) -> Welcome:
+    """What this node would say in a greeting, without its members."""
+    standing, epoch = standing_of(status), status.epoch
+    return Welcome(
+        **asdict(epoch) | {"is_open": epoch.is_open and standing != "leaderless"},
+        standing=standing,
+        founding_id=status.founding_id,
+        ancestors=status.ancestors or (epoch.origin_id,),
+    )
 
 
 def doubt_of(leader: NodeStatus) -> str:
@@ -74,6 +87,17 @@ class Clusters:
 
     def is_live(self, node: Welcome) -> bool:
         return standing_of(node) == "live" and not node.is_copy and not self.is_replaced(node)
+
+    def is_past(self, node: Welcome) -> bool:
+        """Whether it takes no payments, and the ledger has gone on elsewhere, from it or from its origin."""
+        standing = standing_of(node)
+        is_orphan = standing == "standby" and node.origin_id in self._replaced
+        return standing == "closed" or is_orphan or (standing != "live" and self.is_replaced(node))
+
+    def rank(self, node: Welcome) -> tuple[int, ...]:
+        """Sorts by rules 1 and 2, the best first. A node without a ledger comes last."""
+        is_empty = not node.founding_id and standing_of(node) == "leaderless"
+        return is_empty, node.is_copy, self.is_replaced(node), _STANDINGS.index(standing_of(node)), -node.number
 
     def why_not(self, node: Welcome, others: Iterable[Welcome] = ()) -> str:
         """Why this node should not be asked; "" if it may be. others: the nodes that answer at present."""

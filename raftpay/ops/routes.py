@@ -1,7 +1,7 @@
 """Where payments may go, given the addresses of a cluster and of its standby. Used by the commands that move money.
 
 Each cluster knows only its own members, and both may call their nodes n1, n2 and n3. So the addresses are first sorted
-by cluster. The client then finds the one that takes payments, also after a switch.
+by cluster. client/live.py says which has the live ledger; this adds a refusal if there is a second one.
 """
 
 from collections.abc import Mapping, Sequence
@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raftpay.client.live import standing_of
+from raftpay.client.live import Clusters, greeting_of
 from raftpay.errors import ConfigError, ProtocolError
 from raftpay.operations import NodeStatus
 from raftpay.ops.members import reachable_addresses
@@ -39,22 +39,25 @@ def live_addresses(given: Sequence[str], *, certificate: Path | None = None) -> 
     answering = {address: status for address, status in statuses.items() if status and status.founding_id}
     with suppress(ConfigError):
         if len({status.epoch.number for status in answering.values()}) > 1:
-            best = choose_clusters(answering)
-            # Without a leader it is the first cluster that needs a doctor, not its standby.
-            return next((one for one in best if standing_of(answering[one[0]]) not in ("standby", "closed")), best[0])
+            return choose_clusters(answering)[0]
     return []
 
 
 def choose_clusters(statuses: Mapping[str, NodeStatus]) -> list[list[str]]:
     """The addresses, by cluster: the active one, then its standbys. Raises ConfigError."""
-    real = {address: status for address, status in statuses.items() if not status.epoch.is_copy} or statuses
+    known, nodes = Clusters(), {address: greeting_of(status) for address, status in statuses.items()}
+    for address, node in nodes.items():
+        known.meet(address, node)
     clusters: dict[int, list[str]] = {}
     main = None
-    for address, status in sorted(real.items(), key=lambda item: _rank(item[1]), reverse=True):
+    for address in sorted(nodes, key=lambda address: (known.rank(nodes[address]), not statuses[address].leads)):
+        status = statuses[address]
         main = main or status
+        if status.epoch.is_copy and not main.epoch.is_copy:
+            continue
         if status.founding_id == main.founding_id or _may_take_over(status, main):
             clusters.setdefault(status.founding_id, []).append(address)
-        elif status.leads and not _is_replaced(status, main):
+        elif status.leads and not known.is_past(nodes[address]):
             raise ConfigError(
                 f"there are two ledgers: one at {clusters[main.founding_id][0]}, another at {address}. "
                 "Nothing was sent: give only the addresses of the cluster that you mean, and of its standby"
@@ -68,28 +71,6 @@ def try_status(address: str, certificate: Path | None) -> NodeStatus | None:
         return probe(address, timeout_s=_TIMEOUT_S, certificate=certificate)
     except ProtocolError:
         return None
-
-
-def _rank(status: NodeStatus) -> tuple[int, ...]:
-    is_open = status.leads and status.epoch.is_open
-    return (
-        _is_active(status),
-        is_open,
-        not status.epoch.is_ended,
-        status.leads,
-        status.epoch.number,
-        status.applied_index,
-    )
-
-
-def _is_active(status: NodeStatus) -> bool:
-    return status.leads and standing_of(status) == "live"
-
-
-def _is_replaced(other: NodeStatus, main: NodeStatus) -> bool:
-    """Whether it takes no payments, and never will: it may not have seen its successor yet."""
-    is_behind = main.epoch.is_open and main.epoch.number > other.epoch.number and main.cluster_id == other.cluster_id
-    return standing_of(other) == "closed" or (is_behind and standing_of(other) != "live")
 
 
 def _may_take_over(other: NodeStatus, main: NodeStatus) -> bool:

@@ -19,6 +19,9 @@ NODES = {
     "standby": STANDBY,
     "second-standby": replace(STANDBY, founding_id=3),
     "promoted": PROMOTED,
+    "fenced": replace(ACTIVE, standing="fenced"),
+    "empty": replace(ACTIVE, founding_id=0, is_ready=False, standing="leaderless"),
+    "third": replace(ACTIVE, founding_id=4, epoch=EpochInfo(3, origin_id=2), ancestors=(1, 2)),
     "restored": RESTORED,
     "copy": replace(PROMOTED, epoch=EpochInfo(2, origin_id=1, is_copy=True)),
     "foreign": replace(ACTIVE, founding_id=9),
@@ -30,12 +33,14 @@ NODES = {
     ("given", "chosen"),
     [
         ("standby active second-standby", "active standby second-standby"),
-        ("electing standby", "standby electing"),
+        ("electing standby", "electing standby"),
         ("ended standby", "standby ended"),
         ("ended promoted", "promoted"),
         ("electing promoted", "promoted"),
         ("copy electing", "electing"),
         ("copy", "copy"),
+        ("fenced second-standby third", "third"),
+        ("empty standby", "standby"),
     ],
 )
 def test_payments_go_to_the_active_cluster_and_to_those_that_may_take_over(given: str, chosen: str) -> None:
