@@ -1,5 +1,8 @@
 """`raftpay member …`: the members of the cluster, and changing them while it runs."""
 
+import os
+import shutil
+import time
 from collections.abc import Iterator
 
 import click
@@ -8,24 +11,28 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay.client import MemberInfo, MemberList
-from raftpay.errors import NotCommitted
+from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.ops.check import ANSWER_TIMEOUT_S
+from raftpay.ops.new_host import NewHost, Successor
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
+from raftpay_cli.init import named_hosts
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, say, table, word
 from raftpay_cli.settings import Settings
 
+_PORT = click.IntRange(1, 65_535)
+
 
 @click.group(cls=Group)
 def member() -> None:
-    """List the members of the cluster, add or remove one, or choose the leader, while it serves."""
+    """List the members of the cluster, add, replace or remove one, or choose the leader, while it serves."""
 
 
 @member.command("list")
 @pass_settings
 def list_members(settings: Settings) -> int:
-    """Show the members: voters count for majorities, learners are catching up."""
+    """Show the members: voters count for majorities, learners are catching up, spares wait for a voter to fail."""
     _show(settings)
     return ExitCode.OK
 
@@ -34,23 +41,92 @@ def list_members(settings: Settings) -> int:
 @click.argument("name")
 @click.option("--peer", required=True, metavar="HOST:PORT", help="Where the other nodes reach it.")
 @click.option("--client", "client_address", required=True, metavar="HOST:PORT", help="Where clients reach it.")
+@click.option("--spare", is_flag=True, help="It votes only in place of a voter that is gone.")
+@click.option("--zone", default="", metavar="ZONE", help="Where it stands, for nodes whose file lacks its section.")
 @pass_settings
-def add(settings: Settings, name: str, peer: str, client_address: str) -> int:
+def add(settings: Settings, *, name: str, peer: str, client_address: str, spare: bool, zone: str) -> int:
     """Add the node NAME. It receives the log, and votes once it has caught up.
 
-    Start it before or after this, with a cluster.toml that has a section for it with `joins = true`. Then add that
-    section to the files of the other nodes.
+    Start it before or after this, with a cluster.toml that has a section for it with `joins = true`. If your file
+    says `spare = true` there, that counts as --spare.
 
     \b
     raftpay member add n4 --peer 127.0.0.1:7104 --client 127.0.0.1:7204
     raftpay node run --config cluster.toml --name n4
     """
+    if not settings.given_addresses and name in (config := settings.cluster()).spares:
+        spare, zone = True, zone or config.node(name).zone
     with open_client(settings) as client:
-        client.add_member(name, peer=peer, client=client_address)
+        client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
         settings.settle(f"{name} is a member.")
     _show(settings)
-    say(f"Once {name} runs, it catches up and then votes by itself: watch it with `raftpay member list`.")
+    then = "waits as a spare" if spare else "votes by itself"
+    say(f"Once {name} runs, it catches up and then {then}: watch it with `raftpay member list`.")
     return ExitCode.OK
+
+
+@member.command()
+@click.argument("old")
+@click.option("--with", "new", metavar="NAME=HOST", help="The new node. Leave it out if the address stays the same.")
+@click.option("--zone", metavar="ZONE", help="[default: that of OLD]")
+@click.option("--peer-port", type=_PORT, help="[default: that of OLD]")
+@click.option("--client-port", type=_PORT, help="[default: that of OLD]")
+@click.option("--metrics-port", type=click.IntRange(0, 65_535), help="0 for none.  [default: that of OLD]")
+@pass_settings
+def replace(settings: Settings, *, old: str, new: str | None, zone: str | None, **given: int | None) -> int:
+    """Replace the machine of the node OLD, alive or dead, by a new one.
+
+    Run it in the folder that `raftpay init` made. It makes a folder with all that the new host needs, secret keys
+    included. Once the node runs there and has caught up, it takes the place of OLD, as a voter or as a spare, and the
+    cluster removes OLD. Other hosts and running clients need no change. Until then it is safe to repeat.
+
+    \b
+    raftpay member replace n2 --with n4=host4
+    raftpay node run --config n4/cluster.toml --name n4    # on host4
+    """
+    ports, successor = tuple(given[f"{kind}_port"] for kind in ("peer", "client", "metrics")), None
+    if new is not None:
+        successor = Successor(*named_hosts({"--with": (new,)}).popitem(), zone, ports)
+    elif any(value is not None for value in (zone, *ports)):
+        raise click.UsageError("another zone or port needs a new name: add --with NAME=HOST")
+    host = _make_host(settings, old, successor)
+    name, folder = host.node.name, os.path.relpath(host.folder)
+    told = f"Made the folder {folder}. It holds secret keys: copy it only over a safe channel."
+    before = None if successor is None else host.update_own_file()
+    settings.settle(told)
+    value = {"name": name, "replaces": old, "folder": str(host.folder), "client": host.node.client}
+    emit(value, is_json=settings.is_json, table=lambda: [told])
+    say(f"Start the node on its host: raftpay node run --config {name}/cluster.toml --name {name}")
+    if (config := settings.cluster()).backup or config.standby:
+        say("Like the other hosts, it needs the mount or the credentials of the backup target.")
+    if before is not None:
+        say(f"Once it has caught up, the cluster removes {old}: watch it with `raftpay member list`.")
+        say(f"{config.path.name} here now has {name} in place of {old}; {before.name} is the file as it was.")
+    return ExitCode.OK
+
+
+def _make_host(settings: Settings, old: str, successor: Successor | None) -> NewHost:
+    config, view = settings.cluster(), settings.view(timeout_s=ANSWER_TIMEOUT_S)
+    deadline_s = time.monotonic() + settings.deadline_s
+    while view.leader is None or view.members is None:
+        if time.monotonic() > deadline_s:
+            raise NotCommitted("no node leads, so none could fill a new one. `raftpay doctor` says what to do")
+        time.sleep(0.2)
+        view = settings.view(timeout_s=ANSWER_TIMEOUT_S)
+    if view.leader.shipping is not None and config.backup is None:
+        raise ConfigError(f"{config.path} lacks the section [backup] that {view.leader.name} has: add it there first")
+    host = NewHost(config, view.members.members, old, successor)
+    node, is_new = host.node, not host.folder.exists()
+    host.write_folder()
+    if not host.is_member:
+        try:
+            with open_client(settings) as client:
+                client.add_member(node.name, peer=node.peer, client=node.client, zone=node.zone, replaces=old)
+        except (Rejected, NotCommitted):
+            if is_new:
+                shutil.rmtree(host.folder)
+            raise
+    return host
 
 
 @member.command()
@@ -112,4 +188,8 @@ def _tables(found: MemberList) -> Iterator[Table | Text]:
 def _standing(one: MemberInfo, found: MemberList) -> str:
     if one.name == found.leader:
         return "leader"
+    if one.is_spare and one.replaces:
+        return f"successor of {one.replaces}"
+    if one.is_spare:
+        return f"spare (replaced by {one.replaced_by})" if one.replaced_by else "spare"
     return "voter" if one.is_voter else "learner"

@@ -7,7 +7,7 @@ import ipaddress
 import json
 import shutil
 import tomllib
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -53,11 +53,7 @@ def inherit(first: ClusterConfig, identity: Path | None) -> Inherited:
     document["standby"] = {"source": first.backup.target}
     if keys:
         document["backup"]["key"], document["standby"]["key"] = KEY_NAME, IDENTITY_NAME
-    sections = "".join(
-        f"\n[{name}]\n" + "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items())
-        for name, table in document.items()
-        if name not in ("cluster", "nodes", "tls")
-    )
+    sections = "".join(section(*item) for item in document.items() if item[0] not in ("cluster", "nodes", "tls"))
     tls = [] if first.tls is None else ["", "[tls]", f'client = "{first.tls.client}"']
     head = tls if first.step_aside else ["step_aside = false", *tls]
     if "replace_after_s" in document["cluster"]:
@@ -146,14 +142,15 @@ def _fill(config: ClusterConfig, text: str, inherited: Inherited) -> dict[str, P
     if config.tls is not None and not inherited.certificates:
         make_authorities(config.cluster_id, config.tls.folder)
         make_client_certificate(config.cluster_id, config.tls.folder, config.tls.client)
-    return {name: _make_host(config, name, inherited.keys) for name in config.nodes}
+    return {name: make_host(config, name, text, inherited.keys) for name in config.nodes}
 
 
-def _make_host(config: ClusterConfig, name: str, backup_keys: Mapping[str, Path]) -> Path:
-    """What one host needs, and no more: no certificate's key but its own."""
+def make_host(config: ClusterConfig, name: str, text: str, backup_keys: Mapping[str, Path]) -> Path:
+    """What one host needs, and no more: no certificate's key but its own. text: of its cluster file."""
     host = config.path.parent / name
     host.mkdir(exist_ok=True)
-    _copy({config.path.name: config.path, **backup_keys}, host)
+    (host / "cluster.toml").write_text(text, encoding="utf-8")
+    _copy(backup_keys, host)
     if config.tls is not None:
         own = make_node_certificate(config.cluster_id, config.tls.folder, name)
         authorities = [config.tls.folder / f"{authority}.crt" for authority in (NODES_CA, CLIENTS_CA)]
@@ -172,29 +169,41 @@ def _copy(files: Mapping[str, Path], folder: Path) -> None:
 def _render(
     cluster_id: str, hosts: Mapping[str, str], ports: tuple[int, int, int], head: list[str], spares: Container[str]
 ) -> str:
-    peer_port, client_port, metrics_port = ports
     lines = [
         "# Made by `raftpay init`, the same on every host. cluster.example.toml explains all other keys.",
         "[cluster]",
         f"id = {json.dumps(cluster_id)}",
         *head,
     ]
+    text = "\n".join(lines) + "\n"
     on_host: dict[str, int] = {}
     for name, given in hosts.items():
         host = _bare(name, given)
         offset = on_host[host] = on_host.get(host, -1) + 1
-        peer, client = peer_port + offset, client_port + offset
-        shown = f"[{host}]" if _is_ipv6(host) else host
-        lines += ["", f"[nodes.{name}]", f"peer = {json.dumps(f'{shown}:{peer}')}"]
-        lines += [f"client = {json.dumps(f'{shown}:{client}')}"]
-        # To itself a host may know its name as a loopback address.
-        every = "[::]" if _is_ipv6(host) else "0.0.0.0"  # noqa: S104  the ledger is only for those with a certificate
-        if not is_loopback(host):
-            lines += [f'peer_listen = "{every}:{peer}"', f'client_listen = "{every}:{client}"']
-        if metrics_port:
-            lines += [f'metrics = "{shown if is_loopback(host) else every}:{metrics_port + offset}"']
-        lines += [f'data = "data-{name}"', *(["spare = true"] if name in spares else [])]
-    return "\n".join(lines) + "\n"
+        table = node_table(name, host, [port and port + offset for port in ports])
+        text += section(f"nodes.{name}", table | ({"spare": True} if name in spares else {}))
+    return text
+
+
+def node_table(name: str, host: str, ports: Sequence[int]) -> dict[str, object]:
+    """A node's section. ports: for peers, clients and metrics; the last may be 0. Raises ConfigError."""
+    host, (peer, client, metrics) = _bare(name, host), ports
+    shown = f"[{host}]" if _is_ipv6(host) else host
+    table: dict[str, object] = {"peer": f"{shown}:{peer}", "client": f"{shown}:{client}"}
+    # To itself a host may know its name as a loopback address.
+    every = "[::]" if _is_ipv6(host) else "0.0.0.0"  # noqa: S104  the ledger is only for those with a certificate
+    if not is_loopback(host):
+        table |= {"peer_listen": f"{every}:{peer}", "client_listen": f"{every}:{client}"}
+    if metrics:
+        table["metrics"] = f"{shown if is_loopback(host) else every}:{metrics}"
+    return table | {"data": f"data-{name}"}
+
+
+def section(name: str, table: Mapping[str, object]) -> str:
+    """As TOML."""
+    return f"\n[{name}]\n" + "".join(
+        f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in table.items()
+    )
 
 
 def _bare(name: str, host: str) -> str:
@@ -202,7 +211,7 @@ def _bare(name: str, host: str) -> str:
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") else host
     if not _is_ipv6(bare) and set(host) & set("[]:/"):
         raise ConfigError(
-            f"--node {name}={host}: expected a host name, an IPv4 or an IPv6 address, without a port. "
+            f"{name}={host}: expected a host name, an IPv4 or an IPv6 address, without a port. "
             "--peer-port and --client-port set the ports"
         )
     return bare

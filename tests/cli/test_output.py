@@ -108,6 +108,7 @@ CHANGES = [
     "member add n9 --peer 127.0.0.1:1 --client 127.0.0.1:2",
     "member remove n9",
     "member lead n2",
+    "member replace n2",
     "found",
     "local kill n1",
     "node rebuild --name n1",
