@@ -91,6 +91,22 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: {{ $labels.instance }} is down"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#node_down"
+      - alert: RaftpaySpareUnusable
+        expr: >-
+          max by (job) (raftpay_condition{condition="spare_unusable"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: a spare cannot take over"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#spare_unusable"
+      - alert: RaftpayMaintenance
+        expr: >-
+          max by (job) (raftpay_condition{condition="maintenance"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: automatic steps are paused"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#maintenance"
       - alert: RaftpayCannotBackUp
         expr: >-
           raftpay_condition{condition="cannot_back_up"} == 1 or raftpay_has_backup == 0 and on (job) raftpay_has_backup

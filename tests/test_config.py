@@ -135,6 +135,7 @@ def test_the_example_has_a_section_for_every_part_of_the_configuration() -> None
         "cluster_id",
         "leader_zone",
         "step_aside",
+        "replace_after_s",
     }
 
     assert set(tomllib.loads(with_tls(EXAMPLE.read_text()))) == parts | {"cluster"}
@@ -199,11 +200,11 @@ BAD_FILES = {
     "unknown_key_of_a_node": (
         replaced('data = "n1"', 'data = "n1"\npear = "x"'),
         "[nodes.n1] pear: unknown key, did you mean 'peer'; "
-        "known are peer, client, peer_listen, client_listen, data, joins, zone, metrics",
+        "known are peer, client, peer_listen, client_listen, data, joins, zone, metrics, spare",
     ),
     "unknown_key_of_the_cluster": (
         replaced("[cluster]", '[cluster]\nname = "x"'),
-        "[cluster] name: unknown key; known are id, leader_zone, step_aside",
+        "[cluster] name: unknown key; known are id, leader_zone, step_aside, replace_after_s",
     ),
     "leader_zone_without_a_node": (
         replaced("[cluster]", '[cluster]\nleader_zone = "rome"'),
@@ -226,12 +227,14 @@ BAD_FILES = {
     "two_nodes": (
         GOOD[: GOOD.index("[nodes.n3]")],
         "[nodes]: found 2 nodes, expected 3 or 5: two survive no failure, four no more failures than three. "
-        "A node that joins a running cluster (`raftpay member add`) is marked with `joins = true`",
+        "A node that joins a running cluster (`raftpay member add`) is marked with `joins = true`. Spares, "
+        "marked with `spare = true`, are not counted",
     ),
     "four_nodes": (
         GOOD + '[nodes.n4]\npeer = "127.0.0.1:1"\nclient = "127.0.0.1:2"\ndata = "n4"\n',
         "[nodes]: found 4 nodes, expected 3 or 5: two survive no failure, four no more failures than three. "
-        "A node that joins a running cluster (`raftpay member add`) is marked with `joins = true`",
+        "A node that joins a running cluster (`raftpay member add`) is marked with `joins = true`. Spares, "
+        "marked with `spare = true`, are not counted",
     ),
     "node_is_no_table": (
         '[cluster]\nid = "a"\n[nodes]\na = 1\nb = 2\nc = 3\n',

@@ -20,12 +20,13 @@ from raftpay.health.findings import Diagnosis, Finding, figure, span
 from raftpay.health.judge import episodes, in_hindsight, judge, known_since
 from raftpay.health.observed import FRESH_S, Moment, Observed
 from raftpay.health.signals import SIGNALS, Window
-from raftpay.ops.doctor import ANSWER_TIMEOUT_S, bundle, observe
+from raftpay.operations.status import AutomaticStep
+from raftpay.ops.doctor import ANSWER_TIMEOUT_S, automatic_steps, bundle, observe
 from raftpay.ops.members import view_cluster
 from raftpay.ops.routes import live_addresses
 from raftpay_cli.command import Command, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.output import console, emit, facts, json_text, say, table
+from raftpay_cli.output import console, emit, facts, json_text, say, second, table
 from raftpay_cli.settings import Settings
 from raftpay_cli.streams import problem_with
 
@@ -35,7 +36,7 @@ INTERVAL_S: Final = 1.0
 @click.command(cls=Command)
 @click.option("--watch", is_flag=True, help="Examine every second until Ctrl-C. Piped, or with --json: each change.")
 @click.option("--explain", is_flag=True, help="Also show the comparisons behind each finding, and each node's signals.")
-@click.option("--history", is_flag=True, help="List the findings of the last 15 minutes, also those that have ended.")
+@click.option("--history", is_flag=True, help="List the findings of the last 15 minutes, and the last automatic steps.")
 @click.option("--ago", type=Duration(min=0), metavar="SECONDS", help="Examine the cluster as it was so long ago.")
 @click.option(
     "--bundle",
@@ -69,10 +70,15 @@ def doctor(
         summary = f"Findings in the last {span(present.time_s - oldest_s)}: {len(found) or 'none'}."
         diagnosis = msgspec.structs.replace(present, summary=summary, findings=found)
     value = msgspec.to_builtins(diagnosis)
+    steps = automatic_steps(nodes) if history else []
+    if history:
+        value["automatic"] = msgspec.to_builtins(steps)
     if bundle_path is not None:
         value["bundle"] = str(path := _write_bundle(bundle_path, nodes, present))
         say(f"Wrote {path}: indicators and findings, without payments, secrets or logs.")
-    emit(value, is_json=settings.is_json, table=lambda: _shown(diagnosis, nodes, is_explained=explain))
+    emit(
+        value, is_json=settings.is_json, table=lambda: [*_shown(diagnosis, nodes, is_explained=explain), *_steps(steps)]
+    )
     return ExitCode.REFUSED if diagnosis.findings else ExitCode.OK
 
 
@@ -177,6 +183,13 @@ def _shown(diagnosis: Diagnosis, nodes: Sequence[Observed], *, is_explained: boo
         for name, meaning in SIGNALS.items():
             shown.add_row(meaning, *(figure(found[name]) for found in signals.values()))
         yield from (Text(), shown) if signals else ()
+
+
+def _steps(steps: Sequence[AutomaticStep]) -> Iterator[Table | Text]:
+    shown = table("time (UTC)", "automatic step", "evidence", whole=["time (UTC)"])
+    for step in steps:
+        shown.add_row(second(step.time_ns), step.step, step.evidence)
+    yield from (Text(), shown) if steps else ()
 
 
 def when(finding: Finding, now_s: float) -> str:

@@ -131,7 +131,7 @@ def tables(settings: Settings, view: ClusterView, findings: list[Finding]) -> It
 def _role(node: SeenNode, found: NodeStatus) -> str:
     if not node.is_member:
         return "no member"
-    return found.role if found.is_voter else "learner"
+    return found.role if found.is_voter else "spare" if found.is_spare else "learner"
 
 
 def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
@@ -160,7 +160,9 @@ def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
         return
     in_file, members = set(settings.named_addresses()), set(view.member_addresses)
     if missing := members - in_file:
-        yield Text(f"Not in {settings.config_path()}: {', '.join(sorted(missing))}. Add its section there", style="dim")
+        yield Text(
+            f"Not in {settings.config_path()}: {', '.join(sorted(missing))}. Its address is in the log", style="dim"
+        )
     if gone := in_file - members:
         yield Text(f"In {settings.config_path()}, but not a member: {', '.join(sorted(gone))}", style="dim")
 

@@ -29,10 +29,10 @@ def absences(moment: Moment) -> Iterator[Finding]:
     voters = [node for node in moment.nodes if node.is_voter]
     silent = [node for node in moment.nodes if not moment.is_up(node)]
     down = [node for node in silent if (_is_down if moment.is_present else _was_down)(moment, node)]
-    spare = (len(voters) - 1) // 2 - sum(node.is_voter for node in down)
+    margin = (len(voters) - 1) // 2 - sum(node.is_voter for node in down)
     # A node that runs and does not tell us may be the leader.
-    if moment.leader is None and (spare < 0 or len(silent) == len(down)):
-        yield _no_quorum(moment, down, has_majority=spare >= 0)
+    if moment.leader is None and (margin < 0 or len(silent) == len(down)):
+        yield _no_quorum(moment, down, has_majority=margin >= 0)
     for node in silent:
         if moment.is_present and not node.refusal and _is_heard_now(moment, node):
             # So is a node that is stopping, for a moment.
@@ -40,16 +40,23 @@ def absences(moment: Moment) -> Iterator[Finding]:
             yield finding("unobserved", node.name, evidence, since_s=node.silent_since_s)
     for node in down:
         heard_s = _heard_s(moment, node)
-        effect = "Payments go on. One more failure stops them." if spare == 0 else "Payments go on."
+        effect = "Payments go on. One more failure stops them." if margin == 0 else "Payments go on."
         yield finding(
             "node_down",
             node.name,
             (f"It does not answer at {node.address}" if moment.is_present else "It took no samples")
-            + (f", and the others last heard from it {span(max(1, moment.time_s - heard_s))} ago." if heard_s else "."),
+            + (f", and the others last heard from it {span(max(1, moment.time_s - heard_s))} ago." if heard_s else ".")
+            + _outlook(moment, node),
             since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
-            effect=STOPPED if spare < 0 else effect,
+            effect=STOPPED if margin < 0 else effect,
             why=[f"silent for more than {PATIENCE_S:g} s, or with no node left that could tell for how long"],
         )
+
+
+def _outlook(moment: Moment, node: Observed) -> str:
+    """What the leader says about a spare for this node."""
+    status = moment.leader and moment.status(moment.leader)
+    return f" {status.replacement}." if status and status.replacement and not node.is_spare else ""
 
 
 def _was_down(moment: Moment, node: Observed) -> bool:
@@ -91,10 +98,11 @@ def _heard_s(moment: Moment, node: Observed) -> float:
 def _no_quorum(moment: Moment, down: list[Observed], *, has_majority: bool) -> Finding:
     led = [node.time_of(sample) for node in moment.nodes for sample in moment.past(node) if sample.has_leader]
     began = [node.time_of(sample) - sample.span_s for node in moment.nodes for sample in moment.past(node)[:1]]
-    statuses = [status for node in moment.nodes if (status := moment.status(node))]
+    counted = [node for node in moment.nodes if not node.is_spare]
+    statuses = [status for node in counted if (status := moment.status(node))]
     waits = [status.waits_for for status in statuses if status.waits_for]
     empty = sum(not status.members_index for status in statuses)
-    has_data = has_majority and (not empty or 2 * (len(statuses) - empty) > len(moment.nodes))
+    has_data = has_majority and (not empty or 2 * (len(statuses) - empty) > len(counted))
     advice = ""
     if waits and (has_data or empty == len(statuses)):
         advice = f"A node says: {waits[0]}."

@@ -175,9 +175,25 @@ CONDITIONS: Final = {
         "{node} is down",
         Alert("NodeDown", "1m", f"{_NODES_UP} == 0 or raftpay_sample_age_seconds > 10"),
         "Read the end of its log, and start it: `raftpay node run --name {node}`. If its machine is lost, replace it: "
-        "`raftpay member --help`.",
+        "`raftpay member replace {node} --with NAME=HOST`.",
         when="Also if it hangs, or keeps restarting.",
         cause=Cause.NODE_DOWN,
+    ),
+    "spare_unusable": HealthCondition(
+        "a spare cannot take over",
+        Alert("SpareUnusable", "5m"),
+        "Repair it and start it, with or without its disk. If its machine is lost, run `raftpay member replace OLD "
+        "--with NAME=HOST`, or give it up with `raftpay member remove OLD`.",
+        when="It has been silent, behind, or without the backup target for 30 s. A replaced voter is a spare too.",
+        effect="It would not replace the next voter that fails. While it is down, an upgrade cannot finish.",
+        sign=lambda status: status.spare_problem if status.leads else "",
+    ),
+    "maintenance": HealthCondition(
+        "automatic steps are paused",
+        Alert("Maintenance", "5m"),
+        "When the work is done, run `raftpay maintenance --end`.",
+        effect="No spare replaces a voter, and no standby promotes itself.",
+        sign=signs.maintenance,
     ),
     "cannot_back_up": HealthCondition(
         "{node} cannot back up",

@@ -67,6 +67,7 @@ class Doctor:
                 address=member.client,
                 zone=member.zone,
                 is_voter=member.is_voter,
+                is_spare=member.is_spare,
             )
             for member in members.members
         ] or self.nodes

@@ -29,6 +29,7 @@ class Observed:
     address: str = ""
     zone: str = ""
     is_voter: bool = True
+    is_spare: bool = False
     status: NodeStatus | None = None
     refusal: str = ""
     silent_since_s: float | None = None

@@ -41,6 +41,13 @@ def not_admitted(status: NodeStatus) -> str:
     return f"Payments made after {utc_text(epoch.time)} UTC may have been lost" if is_waiting else ""
 
 
+def maintenance(status: NodeStatus) -> str:
+    if not status.leads or (pause := status.pause) is None:
+        return ""
+    told = f"{pause.by or 'An operator'} has paused them until {utc_text(pause.until_ns)} UTC"
+    return f"{told}: {pause.reason}" if pause.reason else told
+
+
 def cannot_back_up(status: NodeStatus) -> str:
     return f"It says: {status.shipping.failure}" if status.shipping and status.shipping.failure else ""
 

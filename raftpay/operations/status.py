@@ -99,6 +99,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_disk_full: its journal has no room but its reserve.
     ancestors: as in Welcome.
     pause: the one in force, if any. automatic: the latest steps that the cluster took unasked, the oldest first.
+    spare_problem: from a leader: which spares could not take over, and why; otherwise "".
     replacement: from a leader with spares: when a silent voter will be replaced, or why not; otherwise "".
     failed_entry: the log entry at which its last run stopped, and why, until it is past that; or "".
     """
@@ -149,6 +150,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     pause: PauseInfo | None = None
     automatic: list[AutomaticStep] = []
     replacement: str = ""
+    spare_problem: str = ""
     data_directory: str
     pid: int
 

@@ -17,6 +17,7 @@ from raftpay.health.judge import episodes, judge
 from raftpay.health.observed import Observed
 from raftpay.indicators import INDICATORS, PEER_INDICATORS, Sample
 from raftpay.operations import Operations, SamplesAfter
+from raftpay.operations.status import AutomaticStep
 from raftpay.ops.members import ClusterView, SeenNode, view_cluster
 from raftpay.ops.probe import ask, ask_all
 
@@ -32,7 +33,7 @@ def observe(view: ClusterView, certificate: Path | None, known: Sequence[Observe
     def observe_one(name: str) -> Observed:
         node = before.get(name) or Observed(name=name)
         if (member := members.get(name)) is not None:
-            node = replace(node, zone=member.zone, is_voter=member.is_voter)
+            node = replace(node, zone=member.zone, is_voter=member.is_voter, is_spare=member.is_spare)
         return _with_samples(node, seen[name], certificate)
 
     return list(ask_all({name: name for name in seen}, observe_one).values())
@@ -50,6 +51,11 @@ def _with_samples(known: Observed, seen: SeenNode, certificate: Path | None) -> 
             if new is not None:
                 return node.with_samples(new, time.time(), is_all=not asked.after_s)
     return node
+
+
+def automatic_steps(nodes: Sequence[Observed]) -> list[AutomaticStep]:
+    """The latest that any of them knows of, the oldest first."""
+    return sorted({step for node in nodes if node.status is not None for step in node.status.automatic})
 
 
 def diagnose(

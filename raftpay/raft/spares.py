@@ -7,6 +7,7 @@ A leader decides from what it has seen in its own term, by its monotonic clock. 
 4. The spare has kept up with the log for a minute, because commits are about to wait for it.
 5. The spare has seen the backup target. Otherwise it could not acknowledge as a leader.
 6. No zone gains a majority of the voters.
+7. The spare and the other voters have answered just now. If one had died a moment ago, the change would stop payments.
 """
 
 from collections import deque
@@ -23,6 +24,8 @@ from raftpay.raft.replication import Progress
 _CURRENT_S: Final = 60.0
 _LAG_S: Final = 5.0
 _LOOKS_PER_LAG: Final = 10
+# A restart takes less.
+_PATIENCE_S: Final = 30.0
 
 
 class Spares:
@@ -45,6 +48,26 @@ class Spares:
         self._commit_indexes: deque[int] = deque(maxlen=_LOOKS_PER_LAG)
         self._current_since_s: dict[str, float] = {}
         self._silent_s: dict[str, float] = {}
+        self._unusable_since_s: dict[str, float] = {}
+
+    @property
+    def problem(self) -> str:
+        """Which spares could not take over, and why; "" if all could. A voter that was replaced counts at once."""
+        members, told = self._membership.members, []
+        for name, since_s in self._unusable_since_s.items():
+            member, is_silent = members.get(name), self._silent_s[name] >= self._lag_s
+            if member is None:
+                continue
+            if member.replaced is not None and (is_silent or name not in self._membership.heard):
+                told.append(f"{name} was replaced by {member.replaced.by}, and does not answer")
+            elif self._looked_s - since_s >= min(_PATIENCE_S, self._after_s):
+                why = "has not seen the backup target" if name in self._current_since_s else "lags behind the log"
+                told.append(f"{name} {'does not answer' if is_silent else why}")
+            else:
+                continue
+            if 0 < member.command_version < min(members[other].command_version for other in seats(members)):
+                told[-1] += f". It holds the cluster at command version {member.command_version}"
+        return ". ".join(told)
 
     def look(self, followers: Mapping[str, Progress], commit_index: int, now_s: float) -> Members | None:
         """The configuration with which a replacement begins, if one is due."""
@@ -61,12 +84,20 @@ class Spares:
             for name, progress in followers.items()
             if self._silent_s[name] < self._lag_s and progress.match_index >= self._commit_indexes[0]
         }
+        self._unusable_since_s = {
+            name: self._unusable_since_s.get(name, now_s)
+            for name in self._spares()
+            if name not in self._current_since_s or not self.has_seen_target(name)
+        }
         decided = self._decide(self._membership.members)
         self.outlook = decided if isinstance(decided, str) else ""
         return None if isinstance(decided, str) else decided
 
+    def _spares(self) -> list[str]:
+        return [name for name, member in self._membership.members.items() if member.is_spare and not member.replaces]
+
     def _decide(self, members: Members) -> Members | str:
-        spares = [name for name, member in members.items() if member.is_spare and not member.replaces]
+        spares = self._spares()
         silent = [name for name in seats(members) if self._silent_s.get(name, 0.0) >= self._lag_s]
         if not spares or not silent:
             return ""
@@ -82,6 +113,8 @@ class Spares:
         spare = min((name for name in spares if not flaws[name]), key=lambda name: self._neighbours(name, others))
         if not self._is_gone(gone):
             return f"The spare {spare} replaces {gone} in {self._after_s - self._silent_s[gone]:.0f} s"
+        if not all(map(self._has_just_answered, [spare, *others])):
+            return f"The spare {spare} replaces {gone} as soon as it and all other voters answer"
         evidence = (
             f"{gone} silent for {self._silent_s[gone]:.0f} s; {', '.join(others)} in touch; "
             f"{spare} current for {self._current_s(spare):.0f} s"
@@ -91,6 +124,10 @@ class Spares:
 
     def _is_gone(self, name: str) -> bool:
         return self._silent_s[name] >= self._after_s
+
+    def _has_just_answered(self, name: str) -> bool:
+        membership = self._membership
+        return name in membership.in_touch() and self._silent_s.get(name, 0.0) < membership.pace.election_timeout_min_s
 
     def _missing(self, others: list[str]) -> list[str]:
         followers = (name for name in others if name in self._silent_s)

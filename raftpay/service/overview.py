@@ -168,6 +168,7 @@ class Overview:
             ancestors=self._ancestors(),
             pause=pause_of(self._replica),
             automatic=steps_of(ledger) + unlogged_steps(self._replica),
+            spare_problem=raft.spares.problem if raft.is_ready else "",
             replacement=raft.spares.outlook if raft.is_ready else "",
             data_directory=str(self._config.nodes[self._name].data),
             pid=os.getpid(),

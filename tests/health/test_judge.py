@@ -9,6 +9,7 @@ from raftpay.health.findings import Cause
 from raftpay.health.judge import episodes, in_hindsight, judge
 from raftpay.operations import EpochInfo, ExpiringClient, FollowingInfo, PeerInfo, ScrubInfo, ShippingInfo
 from raftpay.operations.relays import EndpointInfo
+from raftpay.operations.status import PauseInfo
 from tests.health.story import START_S, Story
 
 ALL = "n1 n2 n3"
@@ -101,6 +102,8 @@ REPORTED = [
         lambda s: s.says(ALL, shipping=SHIPS).says("n3", shipping=ShippingInfo(False, 1, "", failure="no key")),
     ),
     ("cannot_back_up", 0, lambda s: s.says("n1 n2", shipping=SHIPS)),
+    ("spare_unusable", 0, lambda s: s.says("n1", spare_problem="n4 does not answer")),
+    ("maintenance", 0, lambda s: s.says(ALL, pause=PauseInfo(10**18, 60.0, "ann", "new kernel"))),
     ("standby_stalled", 0, lambda s: standby(s, "no route")),
     ("standby_orphaned", 0, lambda s: standby(s, "replaced", is_orphaned=True)),
     ("standby_unusable", 0, lambda s: standby(s, has_other_cas=True)),

@@ -107,6 +107,7 @@ def test_all_other_voters_must_be_in_touch(clock):
     lab.kill("n4")
     lab.kill("n5")
     wait(lab, AFTER_S + 1)
+    assert voters(lab, "n1") == [*FIRST, "n4", "n5"]
     assert leader(lab).spares.outlook == "No spare replaces n4 until n5 is back as a voter"
 
     restart(lab, "n5")
@@ -140,6 +141,32 @@ def test_a_spare_must_have_kept_up_for_a_while(clock):
 
     wait(lab, 1)
     assert voters(lab, "n1") == ["n1", "n2", "n4"]
+
+
+def test_a_spare_that_has_just_died_gets_no_vote(clock):
+    lab = cluster(clock)
+    lab.kill("n3")
+    wait(lab, AFTER_S - 0.5)
+    lab.kill("n4")
+    wait(lab, 1)
+
+    assert voters(lab, "n1") == FIRST
+
+
+def test_a_dead_spare_is_reported_by_every_leader_with_the_version_that_it_holds(clock):
+    lab = cluster(clock)
+    lab.kill("n3")
+    wait(lab, AFTER_S + 0.5)
+    assert leader(lab).spares.problem == "n3 was replaced by n4, and does not answer"
+    for name in ("n1", "n2", "n4"):
+        lab.command_versions[name] = 6
+        lab.kill(name)
+        restart(lab, name)
+    wait(lab, 3)
+    assert leader(lab).spares.problem.endswith("does not answer. It holds the cluster at command version 5")
+
+    leader(lab).changes.remove("n3", nothing)
+    assert (leader(lab).spares.problem, leader(lab).membership.command_version) == ("", 6)
 
 
 def test_a_leader_that_was_frozen_has_seen_nothing(clock):
@@ -244,6 +271,12 @@ def _since_the_start(right, spares, followers, commit_index, now_s):
     return right(spares, followers, commit_index, now_s)
 
 
+def _heedless(right, spares, members):
+    spares._silent_s["n5"] = 0.0
+    spares._membership.heard.add("n5")
+    return right(spares, members)
+
+
 def _at_once(right, members, *, old, new, why=None):
     return rules.without_vote(right(members, old=old, new=new, why=why), old)
 
@@ -252,11 +285,12 @@ _IN_ORDER = test_the_spare_votes_first_and_the_dead_voter_stays_a_member
 WITHOUT = {
     "the time": (Returns(Spares._is_gone, True), test_a_rolling_reboot_changes_nothing),
     "of this term": (Around(Spares.look, _since_the_start), test_a_new_leader_counts_from_zero),
-    "the other voters": (Returns(Spares._missing, []), test_all_other_voters_must_be_in_touch),
+    "the other voters": (Around(Spares._decide, _heedless), test_all_other_voters_must_be_in_touch),
     "the pause": _ignoring("is_paused", False),
     "the target": _ignoring("has_seen_target", True),
     "a current spare": (Returns(Spares._is_current, True), test_a_spare_must_have_kept_up_for_a_while),
     "zones": (Returns(Spares._gives_majority, False), lambda clock: test_no_zone_gains_a_majority(clock, "abca", "n3")),
+    "an answer just now": (Returns(Spares._has_just_answered, True), test_a_spare_that_has_just_died_gets_no_vote),
     "promote first": (Around(rules.swapped, _at_once), _IN_ORDER),
     "never remove": (Instead(rules.without_vote, rules.without_member), _IN_ORDER),
     "the second change": (Returns(MemberChanges._demoted, None), test_a_new_leader_makes_the_second_change),

@@ -19,7 +19,7 @@ from raftpay.times import timestamp_of
 
 
 class NodeView(Struct, omit_defaults=True):
-    """A member. One that does not answer has only the first five fields."""
+    """A member. One that does not answer has only the first five fields, and `is_spare`."""
 
     name: str
     address: str
@@ -31,6 +31,7 @@ class NodeView(Struct, omit_defaults=True):
     applied_index: int | None = None
     lag: Annotated[int | None, Meta(description="Committed log entries that it has not applied yet.")] = None
     uptime_s: float | None = None
+    is_spare: Annotated[bool, Meta(description="It votes only once a voter is gone. Left out if false.")] = False
 
 
 class ClusterView(Struct):
@@ -87,10 +88,10 @@ class TrialBalanceView(Struct):
 def _node_view(node: Observed, commit_index: int) -> NodeView:
     status = node.status
     if status is None:
-        return NodeView(node.name, node.address, node.zone, node.is_voter, "unreachable")
+        return NodeView(node.name, node.address, node.zone, node.is_voter, "unreachable", is_spare=node.is_spare)
     lag = max(0, commit_index - status.applied_index)
     details = status.role, status.version, status.term, status.applied_index, lag, status.uptime_s
-    return NodeView(node.name, node.address, node.zone, node.is_voter, *details)
+    return NodeView(node.name, node.address, node.zone, node.is_voter, *details, is_spare=node.is_spare)
 
 
 @route("GET", "/v1/cluster")

@@ -16,11 +16,13 @@ function describe(name, seen, testing, isKnown) {
   const finding = seen?.diagnosis.findings.find((one) => one.node === name);
   const about = { name, process, details: [node?.zone, process?.sickness].filter(Boolean) };
   if (!isKnown || !node) return { ...about, kind: "unknown", role: "unknown" };
-  if (process && process.state !== "running") return { ...about, kind: "down", role: process.state };
-  if (node.role === "unreachable") return { ...about, kind: "down", role: "no answer" };
+  const down = { ...about, kind: "down", details: node.is_spare ? ["spare", ...about.details] : about.details };
+  if (process && process.state !== "running") return { ...down, role: process.state };
+  if (node.role === "unreachable") return { ...down, role: "no answer" };
   // One that is cut off may still believe that it leads.
   const leads = name === seen.cluster.leader;
-  const role = node.role === "leader" && !leads ? "leader, not serving" : node.is_voter ? node.role : "learner";
+  const counted = node.is_voter ? node.role : node.is_spare ? "spare" : "learner";
+  const role = node.role === "leader" && !leads ? "leader, not serving" : counted;
   const details = [`lag ${count(node.lag)}`, ...about.details];
   return { ...about, kind: leads ? "leader" : "follower", role, details, term: node.term, cause: finding?.cause };
 }
