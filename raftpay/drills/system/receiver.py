@@ -48,7 +48,7 @@ class Receiver:
             return None
         amount = int(transfer["amount"])
         moved, held = (0, amount) if kind == "hold.placed" else (0 if kind == "hold.voided" else amount, 0)
-        if transfer["target_id"]:
+        if kind in ("hold.posted", "hold.voided"):
             held = -sum(one.held for one in self.bookings if one.id == transfer["target_id"])
         return Booking(transfer["id"], transfer["debit_account"], transfer["credit_account"], moved, held)
 
