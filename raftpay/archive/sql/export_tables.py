@@ -22,7 +22,7 @@ import numpy as np
 from raftpay.archive.columns import ACCOUNTS, BALANCES, Columns, Numbers, SegmentColumns
 from raftpay.archive.parquet.parquet import memory_file, quoted
 from raftpay.archive.sql.sql import keep_answers_right, load_recent
-from raftpay.archive.sql.sql_views import MARKED, views
+from raftpay.archive.sql.sql_views import CARD_COLUMNS, MARKED, views
 from raftpay.errors import StorageError
 from raftpay.ledger.internal import OWN
 from raftpay.ledger.notes import Details
@@ -51,7 +51,8 @@ _QUERIES: Final = {
     "transfers": (
         f"SELECT row, id, kind, debit_account, credit_account, amount, moved, {_HELD} AS held, currency, "
         f"code::INTEGER AS code, reference, flags::INTEGER AS flags, target_row, target_amount, timeout_s, {_TIME}, "
-        f"caller, {_METADATA}, transaction_id, {', '.join(BALANCES)}, is_internal FROM transfers WHERE {_ROWS}"
+        f"caller, {_METADATA}, transaction_id, {', '.join(BALANCES)}, is_internal, {', '.join(CARD_COLUMNS)} "
+        f"FROM transfers WHERE {_ROWS}"
     ),
     "transactions": (
         f"SELECT first_row, id, legs, reverses, {_TIME}, caller, {_METADATA}, is_internal "
@@ -75,7 +76,8 @@ _REAL_TIMES: Final = (
 class Layout:
     """What all files of one export have in common.
 
-    version: 1 lacks the column `is_internal`, and dates acts as the ledger does. internal: it has raftpay's own rows.
+    version: 1 lacks the columns from `is_internal` on, and dates acts as the ledger does.
+    internal: it has raftpay's own rows.
     """
 
     version: int
@@ -154,7 +156,8 @@ def empty_files(tables: Sequence[str], layout: Layout) -> Iterator[bytes]:
 
 
 def _select(connection: "DuckDBPyConnection", table: str, layout: Layout, *, rows: range, accounts: range) -> None:
-    columns = "*" if layout.version > 1 else "* EXCLUDE (is_internal)"
+    later = ("is_internal", *(CARD_COLUMNS if table == "transfers" else ()))
+    columns = "*" if layout.version > 1 else f"* EXCLUDE ({', '.join(later)})"
     query, kept = _QUERIES[table].format(rows=rows, accounts=accounts), "true" if layout.internal else "NOT is_internal"
     connection.execute(f"CREATE OR REPLACE TABLE exported AS SELECT {columns} FROM ({query}) WHERE {kept}")
 

@@ -17,10 +17,21 @@ from raftpay.ledger.internal import MARK, PREFIXES
 from raftpay.ledger.notes import NoteKind
 from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.row import LATER_COLUMNS
-from raftpay.ledger.transfers import EXPIRY, NOTE, PENDING, POST, REVERSAL, TARGETED, VOID
-from raftpay.ledger.types import ACTS
+from raftpay.ledger.transfers import ADJUST, EXPIRY, FORCED, KEEP_REST, NOTE, PENDING, POST, REVERSAL, TARGETED, VOID
+from raftpay.ledger.types import ACTS, CARDS_VERSION, TIME_MAX
 
-VIEWS: Final = ("transfers", "postings", "transactions", "accounts", "account_changes", "failed", "units", "segments")
+VIEWS: Final = (
+    "transfers",
+    "postings",
+    "transactions",
+    "accounts",
+    "account_changes",
+    "failed",
+    "units",
+    "segments",
+    "holds",
+    "hold_steps",
+)
 _KIND: Final = (
     f"CASE WHEN t.flags & {EXPIRY} != 0 THEN 'expiry' WHEN t.flags & {PENDING} != 0 THEN 'pending' "
     f"WHEN t.flags & {POST} != 0 THEN 'post' WHEN t.flags & {VOID} != 0 THEN 'void' "
@@ -28,7 +39,22 @@ _KIND: Final = (
 )
 # What changed hands: a pending transfer only reserves its amount, a void or an expiry only releases it.
 _MOVED: Final = f"CASE WHEN t.flags & {PENDING | VOID | EXPIRY} != 0 THEN 0 ELSE t.amount END"
-_LATER: Final = [column for column in LATER_COLUMNS if column.is_sealed]
+_LATER: Final = [column for column in LATER_COLUMNS if column.is_sealed and column.since != CARDS_VERSION]
+# The columns of `transfers` for value dates, forced debits and holds that go on. Each follows from its row alone.
+CARD_COLUMNS: Final = {
+    "value_date": "DATE '1970-01-01' + nullif(t.value_date, 0)::INTEGER",
+    "is_forced": f"t.flags & {FORCED} != 0",
+    "is_adjustment": f"t.flags & {ADJUST} != 0",
+    "is_successor": f"t.flags & {PENDING | KEEP_REST} = {PENDING | KEEP_REST}",
+    "hold_total": (
+        f"CASE WHEN t.flags & {PENDING | KEEP_REST} = {PENDING} THEN t.amount "
+        f"WHEN t.flags & {PENDING | ADJUST} != 0 THEN coalesce(t.hold_total, 0) END"
+    ),
+    "expires_at": (
+        f"CASE WHEN t.flags & {PENDING} != 0 AND t.timeout_s > 0 THEN coalesce(nullif(t.expires_at, 0), "
+        f"least(t.timestamp + t.timeout_s::HUGEINT * 1000000000, {TIME_MAX})::BIGINT) END"
+    ),
+}
 _OWN_BALANCES: Final = tuple(name.removeprefix("debit_") for name in BALANCES[:4])
 _IS_INTERNAL: Final = " OR ".join(
     f"(currency = {quoted(currency)} AND starts_with(id, {quoted(prefix)}))"
@@ -58,12 +84,14 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
         f"CASE WHEN t.flags & {TARGETED} != 0 THEN t.link END AS target_row, t.target_amount, t.timeout_s, "
         f"t.timestamp, make_timestamp_ns(t.timestamp) AS time, {', '.join(f't.{name}' for name in BALANCES)}"
         f"{''.join(f', {_later(column.name, column.default)} AS {column.name}' for column in _LATER)}, "
-        "d.is_internal AND c.is_internal AS is_internal "
+        "d.is_internal AND c.is_internal AS is_internal, "
+        f"{', '.join(f'{value} AS {name}' for name, value in CARD_COLUMNS.items())} "
         f"FROM all_transfers t JOIN {MARKED} d ON d.row = t.debit JOIN {MARKED} c ON c.row = t.credit "
         f"WHERE t.flags != {NOTE}"
     )
     yield f"CREATE OR REPLACE VIEW postings AS {_side('debit', 'credit')} UNION ALL {_side('credit', 'debit')}"
     yield from _notes()
+    yield from _holds()
     yield _accounts()
     # From the record of acts, where each is "NAME set_unit CODE DECIMALS".
     yield (
@@ -116,6 +144,24 @@ def _notes() -> Iterator[str]:
     )
 
 
+def _holds() -> Iterator[str]:
+    """A successor's id is that of its hold, a space and a number."""
+    yield (
+        "CREATE OR REPLACE VIEW hold_steps AS SELECT split_part(h.id, ' ', 1) AS hold_id, t.* FROM transfers t "
+        f"JOIN all_transfers h ON h.row = coalesce(t.target_row, t.row) WHERE h.flags & {PENDING} != 0"
+    )
+    yield (
+        "CREATE OR REPLACE VIEW holds AS SELECT h.row, h.id, CASE s.kind WHEN 'post' THEN 'posted' "
+        "WHEN 'void' THEN 'voided' WHEN 'expiry' THEN 'expired' ELSE 'pending' END AS status, h.debit_account, "
+        "h.credit_account, h.amount, s.captured, CASE WHEN s.kind = 'pending' THEN s.amount ELSE 0 END AS remaining, "
+        "h.currency, h.code, h.reference, h.timestamp, h.time, nullif(s.expires_at, 0) AS expires_at, "
+        "make_timestamp_ns(nullif(s.expires_at, 0)) AS expires, h.caller, h.metadata, h.transaction_id, h.is_internal "
+        "FROM transfers h JOIN (SELECT min(row) AS row, arg_max(kind, row) AS kind, arg_max(amount, row) AS amount, "
+        "sum(moved)::BIGINT AS captured, arg_max(coalesce(expires_at, 0), row) FILTER (kind = 'pending') AS expires_at "
+        "FROM hold_steps GROUP BY hold_id) s ON s.row = h.row"
+    )
+
+
 def _accounts() -> str:
     last = ", ".join(f"arg_max({name}, row) AS {name}" for name in _OWN_BALANCES)
     balances = ", ".join(f"coalesce(p.{name}, 0) AS {name}" for name in _OWN_BALANCES)
@@ -144,7 +190,7 @@ def _side(side: str, other: str) -> str:
     return (
         f"SELECT row, id AS transfer_id, kind, {side}_account AS account, '{side}' AS direction, "
         f"{other}_account AS other_account, amount, {change} AS change, currency, code, reference, timestamp, time, "
-        f"{balances}, caller, metadata, transaction_id, is_internal FROM transfers"
+        f"{balances}, caller, metadata, transaction_id, is_internal, value_date, is_forced FROM transfers"
     )
 
 
