@@ -24,6 +24,7 @@ from raftpay.ledger.records import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.reports import BalanceSheet, BalancesQuery, GroupTotals, PeriodLock, ValueQuery
 from raftpay.ledger.results import (
     AccessResult,
     CreateAccountResult,

@@ -17,7 +17,7 @@ simplest possible implementation.
 
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -26,12 +26,36 @@ from raftpay.ledger.receipts import NO_REFUSAL, Refusal
 from raftpay.ledger.records import Direction
 from raftpay.ledger.row import Cells, Movement
 from raftpay.ledger.slices import Slices
-from raftpay.ledger.transfers import EXPIRY, NOTE
+from raftpay.ledger.transfers import EXPIRY, MOVES_NOTHING, NOTE, TARGETED
 from raftpay.ledger.types import TIME_MAX
 
 # The four balances of an account in their fixed order: debits pending and posted, credits pending and posted.
 Balances = tuple[int, int, int, int]
 BalanceColumns = tuple["array[int]", "array[int]", "array[int]", "array[int]"]
+# What some rows did to balances: their columns of these names, with the types of row.py.
+Moves = Sequence["array[int]"]
+MOVES: Final = ("debit", "credit", "flags", "amount", "target_amount")
+
+ANY_ACCOUNT: Final = -1
+DAY_SPANS: Final = (1024, 32)
+
+
+class ValueKey(NamedTuple):
+    """The rows that moved money on an account, and have a value date within so many days from the first.
+
+    days: 1; for ANY_ACCOUNT also one of DAY_SPANS, of which the first day is then a multiple.
+    """
+
+    account: int
+    first_day: int
+    days: int
+
+    def is_of(self, row: Movement) -> bool:
+        return (
+            max(1, self.first_day) <= row.value_date < self.first_day + self.days
+            and self.account in (ANY_ACCOUNT, row.debit, row.credit)
+            and not row.flags & MOVES_NOTHING
+        )
 
 
 class FailedId(Struct, frozen=True, gc=False):
@@ -63,6 +87,7 @@ class RowQuery(Struct, frozen=True):
     with_balances: whether AccountRow.balances are needed; if not, they may be anything.
 
     metadata: a key and its value, which the row must have. Not set in queries about one account.
+    value_key, target: likewise, and each alone. target: the row that it must post, void or reverse.
     names: the ids and currencies of all accounts, if the rows of one account go into a reply unseen. Any of them may
         then come as a `Raw`: its TransferRecord, or with_balances its BalanceRecord, in MessagePack. Of consecutive
         ones, the first has the bytes of all, and the others have none.
@@ -82,12 +107,14 @@ class RowQuery(Struct, frozen=True):
     time_to: int = TIME_MAX
     with_balances: bool = False
     metadata: tuple[str, str] | None = None
+    value_key: ValueKey | None = None
+    target: int | None = None
     names: tuple[list[str], list[str]] | None = None
 
     @property
     def is_keyed(self) -> bool:
         """Whether an index leads to its rows, so that its range may be all of history."""
-        return bool(self.reference or self.metadata)
+        return bool(self.reference or self.metadata or self.value_key) or self.target is not None
 
     @property
     def pair_text(self) -> str:
@@ -104,6 +131,8 @@ class RowQuery(Struct, frozen=True):
             and (self.currency is None or self.currency == currencies[row.debit])
             and self.time_from <= row.timestamp <= self.time_to
             and (not self.metadata or self.metadata in pairs_of(row.metadata).items())
+            and (self.value_key is None or self.value_key.is_of(row))
+            and (self.target is None or (row.link == self.target and bool(row.flags & TARGETED)))
         )
 
 
@@ -198,6 +227,9 @@ class SealedHistory(Protocol):
 
         A keyed query with a limit of 0 finds nothing, but reads ahead for the same query with a limit.
         """
+
+    def moves(self, first: int, last: int) -> Slices[list[Moves]]:
+        """Of all rows [first, last), in order. The ledger asks for a few thousand at most."""
 
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         """All rows [first, last), expiries included. The ledger asks for a few hundred at most."""

@@ -11,6 +11,7 @@ applying_events.pxi    reading a transfer
 applying_metadata.pxi  metadata as it is stored
 applying_commands.pxi  TransferCommand: reading a log entry
 applying_books.pxi     entering rows and taking them back, as books.py
+applying_sums.pxi      sums over accounts, as totals.py
 applying_receipts.pxi  the receipt of a transaction
 applying_checks.pxi    the results, and the checks that need only a row and the balances
 applying_rules.pxi     Engine: the checks, chains and transactions, as create_transfers.py, batches.py and
@@ -149,6 +150,7 @@ include "applying_events.pxi"
 include "applying_metadata.pxi"
 include "applying_commands.pxi"
 include "applying_books.pxi"
+include "applying_sums.pxi"
 include "applying_receipts.pxi"
 include "applying_checks.pxi"
 include "applying_rules.pxi"

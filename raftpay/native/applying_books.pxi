@@ -272,34 +272,6 @@ def replay(books, block):
         _add_to_history(checkpoints, rows[row.credit], &of, row.credit, row.row, base)
 
 
-@cython.final
-cdef class _Sums:
-    cdef wide of[5]
-
-
-def sums_of(accounts, Py_ssize_t first, Py_ssize_t end):
-    """As in ledger/totals.py."""
-    cdef Balances of = _balances_of(accounts)
-    cdef list currencies = accounts.currencies
-    cdef Py_ssize_t row, column
-    cdef _Sums sums = None
-    cdef dict found = {}
-    cdef object currency = None
-    assert 0 <= first <= end <= min(len(currencies), *map(len, accounts.balance_columns()))
-    for row in range(first, end):
-        if sums is None or currencies[row] is not currency:
-            currency = currencies[row]
-            sums = found.get(currency)
-            if sums is None:
-                sums = found[currency] = _Sums()
-        sums.of[0] += 1
-        sums.of[1] += of.debits_pending[row]
-        sums.of[2] += of.debits_posted[row]
-        sums.of[3] += of.credits_pending[row]
-        sums.of[4] += of.credits_posted[row]
-    return {currency: [_int_of(sums.of[column]) for column in range(5)] for currency, sums in found.items()}
-
-
 cdef class Tables:
     """The tables of one Books, which changes them in place and never replaces them.
 

@@ -2,6 +2,7 @@
 the one that reads files."""
 
 import json
+from array import array
 from collections.abc import Iterator, Sequence
 from operator import eq
 from typing import TypeVar
@@ -10,6 +11,7 @@ from msgspec.structs import astuple
 
 from raftpay.ledger.row import Movement
 from raftpay.ledger.sealed import (
+    MOVES,
     AccountRow,
     AccountRows,
     BalancedColumns,
@@ -117,6 +119,11 @@ class SealedInMemory:
         found = [movement for movement in ordered(span, query) if self._is_wanted(movement, query)]
         return found[: query.limit]
 
+    def moves(self, first, last):
+        yield
+        span = self.movements[first - self.first : last - self.first]
+        return [[array(code, (getattr(row, name) for row in span)) for code, name in zip("iiHqq", MOVES, strict=True)]]
+
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         yield
 
@@ -154,6 +161,8 @@ class SealedInMemory:
         return (
             movement.flags not in (EXPIRY, NOTE)
             and (query.metadata is None or query.metadata in json.loads(movement.metadata or "{}").items())
+            and (query.value_key is None or query.value_key.is_of(movement))
+            and (query.target is None or (movement.flags & TARGETED and movement.link == query.target))
             and query.code in (None, movement.code)
             and query.reference in (None, movement.reference)
             and query.currency in (None, self.account_currencies[movement.debit])

@@ -118,9 +118,9 @@ class Index(RunSet):
             found += yield from self._ask(partial(find, places), self.segments)
         return found
 
-    def walk(self, kind: Kind, key: str, among: range, count: int) -> Slices[list[int]]:
+    def walk(self, kind: Kind, key: str | Packed, among: range, count: int) -> Slices[list[int]]:
         """The first so many of these ordinals, ascending or descending, that the key's fingerprint leads to."""
-        prints = self.hasher.of(kind, Packed.of((key,)))
+        prints = self.hasher.of(kind, Packed.of((key,)) if isinstance(key, str) else key)
         (low, high), only = sorted((among[0], among[-1])), array("q", (0,))
 
         def walk(run: Run) -> list[int]:

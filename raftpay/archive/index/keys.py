@@ -6,6 +6,7 @@
 | REFERENCE | a reference that is not empty | the transfers that have it |
 | PAIR | a pair of metadata, as it stands in the cell | the transfers that have it |
 | TARGET | a row's number | the rows that post, void, expire or reverse it |
+| VALUE | a `ValueKey` as a number | the rows with such a value date |
 
 A fingerprint has 64 bits, under a seed known only to this node, so that nobody can choose keys that collide. Readers
 compare a match with the row itself. Its highest bit is 0 for ids only: every command asks for those.
@@ -32,7 +33,8 @@ from numpy.typing import NDArray
 from raftpay import native
 from raftpay.archive.columns import Ints, SegmentColumns
 from raftpay.ledger.row import joined_texts
-from raftpay.ledger.transfers import NOTE, TARGETED
+from raftpay.ledger.sealed import ANY_ACCOUNT, DAY_SPANS, RowQuery
+from raftpay.ledger.transfers import MOVES_NOTHING, NOTE, TARGETED
 
 MASK: Final = 2**64 - 1
 OTHER_KEYS: Final = 1 << 63
@@ -49,6 +51,7 @@ class Kind(IntEnum):
     REFERENCE = 1
     PAIR = 2
     TARGET = 3
+    VALUE = 4
 
 
 class Packed(Struct, frozen=True, gc=False):
@@ -194,6 +197,25 @@ def _other_keys(hasher: Hasher, segment: SegmentColumns) -> Iterable[tuple[Finge
         yield prints[is_transfer[places]], places[is_transfer[places]]
     if len(places := np.flatnonzero(numbers["flags"] & TARGETED)):
         yield _array(hasher.of(Kind.TARGET, Packed.of_rows(numbers["link"][places]))), places
+    if "value_date" in numbers:
+        places = np.flatnonzero((numbers["value_date"] != 0) & ((numbers["flags"] & MOVES_NOTHING) == 0))
+        debits, credits_, days = (numbers[name][places].astype(np.int64) for name in ("debit", "credit", "value_date"))
+        keys = [_value_keys(accounts, days, 1) for accounts in (debits, credits_)]
+        keys += [_value_keys(ANY_ACCOUNT, days - days % span, span) for span in (1, *DAY_SPANS)]
+        yield from ((_array(hasher.of(Kind.VALUE, some)), places) for some in keys if len(places))
+
+
+def _value_keys(accounts: "Ints | int", first_days: Ints, days: int) -> Packed:
+    return Packed.of_rows(first_days | (accounts << 28 | days << 16))
+
+
+def key_of(query: RowQuery) -> tuple[Kind, Packed]:
+    """What leads to the rows of a keyed query."""
+    if (key := query.value_key) is not None:
+        return Kind.VALUE, _value_keys(key.account, np.array([key.first_day], np.int64), key.days)
+    if query.target is not None:
+        return Kind.TARGET, Packed.of_rows((query.target,))
+    return Kind.REFERENCE if query.reference else Kind.PAIR, Packed.of((query.reference or query.pair_text,))
 
 
 def _array(prints: "array[int]") -> Fingerprints:

@@ -24,6 +24,7 @@ from raftpay.ledger.sealed import (
     BalancedColumns,
     BalancedRow,
     FailedId,
+    Moves,
     RowQuery,
     SealedHistory,
     Targeting,
@@ -67,6 +68,10 @@ class NothingSealed:
         yield from ()
         return ()
 
+    def moves(self, first: int, last: int) -> Slices[list[Moves]]:
+        yield from ()
+        return []
+
     def balanced_columns(self, first: int, last: int) -> Slices[BalancedColumns]:
         yield from ()
         return BalancedColumns()
@@ -86,6 +91,10 @@ class History:
         self._sealed = sealed
         self._recent = RecentHistory(books)
         self._recalled: dict[str, Movement | FailedId] = {}
+
+    @property
+    def sealed(self) -> SealedHistory:
+        return self._sealed
 
     # By id.
 

@@ -12,6 +12,7 @@ from typing import Final, get_args
 
 from msgspec.structs import replace
 
+from raftpay.ledger.cursors import Position
 from raftpay.ledger.days import date_of
 from raftpay.ledger.internal import OWN
 from raftpay.ledger.metadata import pairs_of
@@ -19,6 +20,9 @@ from raftpay.ledger.notes import details
 from raftpay.ledger.query.account_index import AccountIndex
 from raftpay.ledger.query.history import ROWS_PER_SLICE, History
 from raftpay.ledger.query.progress import HoldState, Progress
+from raftpay.ledger.query.related import related_ids
+from raftpay.ledger.query.sums import Summing
+from raftpay.ledger.query.value_dates import value_page
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.records import (
     QUERY_LIMIT_MAX,
@@ -37,6 +41,7 @@ from raftpay.ledger.records import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger.reports import BalancesQuery, ValueQuery
 from raftpay.ledger.row import Movement
 from raftpay.ledger.rules.permissions import prefix_of
 from raftpay.ledger.sealed import AccountRow, AccountRows, BalancedRow, RowQuery
@@ -354,6 +359,23 @@ class Queries:
                     break
         cursor_behind = write_cursor(_ACCOUNTS, rows[place] if place < len(rows) else None, newest_first=False)
         return Page([accounts.record(row) for row in found], cursor_behind)
+
+    def related_transfers(self, transfer_id: str, prefix: str = "") -> Slices[list[TransferRecord]]:
+        """prefix: of the accounts that the caller may see. All steps of a payment have the same two."""
+        (row,), ids = (yield from self._all.lookup([transfer_id])), self._books.accounts.ids
+        if row is None or not (is_shown(ids[row.debit], prefix) or is_shown(ids[row.credit], prefix)):
+            return []
+        related = yield from related_ids(self._all, row, len(self._books.transfers))
+        return [one for one in (yield from self.lookup_transfers(related)) if one]
+
+    def value_transfers(self, query: ValueQuery, end: int) -> Slices[Page[TransferRecord]]:
+        """end: the row from which nothing counts."""
+        check_limit(query.limit)
+        rows, cursor = yield from value_page(self._books, self._all, query, end)
+        return Page([self.record_of(row, "") for row in rows], cursor)
+
+    def summing(self, query: BalancesQuery, end: Position, names: tuple[str, str]) -> Summing:
+        return Summing(self._books, self._all, query, end, names)
 
     def trial_balance(self) -> Slices[list[CurrencyTotals]]:
         return trial_balance(self._books.accounts, self._books.transfers)

@@ -1,29 +1,46 @@
-"""Finds the rows in memory that have a reference or a pair of metadata. history.py calls it.
+"""Finds the rows in memory that have a key of the index, such as a reference. history.py calls it.
 
 They are at most a few segments, and each block's column is searched as one piece of memory. That takes about as long as
 a lookup in the index of sealed rows, and costs a payment nothing.
 """
 
+from array import array
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 from raftpay import native
 from raftpay.ledger.row import Movement
-from raftpay.ledger.sealed import RowQuery
+from raftpay.ledger.sealed import ANY_ACCOUNT, RowQuery
 from raftpay.ledger.tables.books import Books
+from raftpay.ledger.transfers import Block
 
 
 def search(books: Books, query: RowQuery) -> Iterator[Movement]:
     """The matches of a keyed query, whatever its limit."""
     order, currencies = -1 if query.newest_first else 1, books.accounts.currencies
-    part, is_whole = query.reference or query.pair_text, bool(query.reference)
     for block in books.transfers.blocks[::order]:
         if block.first >= query.last or block.end <= query.first:
             continue
-        offsets = _places_with(block.references if is_whole else block.metadata, part, is_whole=is_whole)
-        for offset in offsets[::order]:
+        for offset in _candidates(block, query)[::order]:
             row = block.first + offset
             if query.first <= row < query.last and query.is_met_by(found := block.at(offset, row), currencies):
                 yield found
+
+
+def _candidates(block: Block, query: RowQuery) -> Sequence[int]:
+    if query.value_key is not None:
+        account, first_day, days = query.value_key
+        found = sorted(chain(*(some for day, some in block.dated().items() if 0 <= day - first_day < days)))
+        if account == ANY_ACCOUNT:
+            return found
+        return [offset for offset in found if account in (block.debits[offset], block.credits[offset])]
+    if query.target is not None:
+        if block.is_plain or array("q", (query.target,)).tobytes() not in block.links.tobytes():
+            return ()
+        return [offset for offset, link in enumerate(block.links) if link == query.target]
+    if query.reference:
+        return _places_with(block.references, query.reference, is_whole=True)
+    return _places_with(block.metadata, query.pair_text, is_whole=False)
 
 
 def _places_with(texts: list[str], part: str, *, is_whole: bool) -> Sequence[int]:

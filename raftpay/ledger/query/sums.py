@@ -1,0 +1,176 @@
+"""Sums by prefix, in parts of bounded work, which the client adds up (client/sums.py).
+
+A node remembers nothing between two parts, so any node can give the next one. A past time is a sum that has fallen
+behind from the start: the rows since then are subtracted (tables/totals.py). If they are many for the accounts that are
+left, each account's balances are looked up instead, so that the work does not grow with the age of the ledger.
+"""
+
+from bisect import bisect_left, bisect_right
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftpay.ledger.cursors import Position
+from raftpay.ledger.days import Calendar, day_number
+from raftpay.ledger.internal import OWN
+from raftpay.ledger.query.history import ROWS_PER_SLICE, History
+from raftpay.ledger.query.value_dates import dated_rows
+from raftpay.ledger.reports import BalancesQuery, SumProgress
+from raftpay.ledger.sealed import ANY_ACCOUNT, Balances, Moves
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.tables.books import IMPORTED, Books
+from raftpay.ledger.tables.totals import Groups, moves_in_memory, new_sums
+from raftpay.ledger.types import TIME_MAX, TransferFlag
+
+# Accounts or rows in a slice: a few milliseconds without compiled code.
+_STEP: Final = 2048
+# Looking up an account's balances, or a back-dated row, takes about as long as subtracting so many rows.
+_LOOKUP_WORK: Final = 128
+# A part ends once it has so many lines.
+_LINES_MAX: Final = 4096
+_LINKED: Final = int(TransferFlag.LINKED)
+
+
+class Summing:
+    """One part. end: the ledger's when the sum began. names: `after` and `until` of Groups. Raises ValueError."""
+
+    def __init__(
+        self, books: Books, history: History, query: BalancesQuery, end: Position, names: tuple[str, str]
+    ) -> None:
+        if query.account_id and query.prefix:
+            raise ValueError("account_id: found a prefix too, expected only one of them")
+        if query.value_date and query.at != TIME_MAX:
+            raise ValueError("value_date: found `at` too, expected only one of them")
+        self._books, self._history, self._end = books, history, end
+        self._day = None if query.value_date is None else day_number(query.value_date)
+        self._time = query.at if self._day is None else Calendar.of(books.settings.values).end_of(self._day)
+        self._time = min(max(0, self._time), TIME_MAX)
+        self._groups = Groups(query.account_id or query.prefix, query.depth, OWN, *names)
+        self.sums = new_sums(books.accounts, self._groups)
+        opened = bisect_right(books.accounts.created_at, self._time, hi=end.account)
+        self._only = books.accounts.rows.get(query.account_id, end.account) if query.account_id else ANY_ACCOUNT
+        self._accounts = range(opened)[self._only : self._only + 1] if query.account_id else range(opened)
+        self._work_left = 0
+
+    def run(self, progress: SumProgress | None, work_max: int) -> Slices[SumProgress | None]:
+        """Fills `sums`. Returns where the next part begins; None if this is the last."""
+        self._work_left = work_max
+        at = (yield from self._start()) if progress is None else replace(progress)
+        if at.row < self._books.transfers.first_number or at.account < self._accounts.start:
+            raise ValueError("position: expected one from an earlier answer")
+        if at.time != self._time:
+            raise ValueError("value_date: the offset of the ledger's days has changed during the sum; ask again")
+        at.looks_up = at.looks_up or (yield from self._is_far_behind(at))
+        yield from self._look_up(at) if at.looks_up else self._add_present(at)
+        yield from self._add_back_dated(at)
+        return at if at.account < self._accounts.stop or at.late else None
+
+    @property
+    def _has_room(self) -> bool:
+        return self._work_left > 0 and len(self.sums) < _LINES_MAX
+
+    def _start(self) -> Slices[SumProgress]:
+        transfers, row = self._books.transfers, self._end.row
+        if self._time >= TIME_MAX:
+            return SumProgress(self._time, self._accounts.start, row)
+        # If timestamps do not ascend, no row stands for the time, and only lookups can tell.
+        is_overtaken = transfers.is_overtaken
+        row = min(row, (yield from self._history.rows_between(0, self._time))[1])
+        # By value date each row has its own day, as on a statement.
+        if self._day is None:
+            row = yield from self._start_of_chain(row)
+        return SumProgress(self._time, self._accounts.start, row, is_overtaken, None if self._day is None else (0, 0))
+
+    def _start_of_chain(self, row: int) -> Slices[int]:
+        """The rows of a chain are nanoseconds apart, but took effect at once. Imported ones keep their own times."""
+        while (first := max(self._books.transfers.first_number, row - ROWS_PER_SLICE)) < row:
+            for bits in reversed([bits for moves in (yield from self._moves(first, row)) for bits in moves[2]]):
+                if bits & (_LINKED | IMPORTED) != _LINKED:
+                    return row
+                row -= 1
+        return row
+
+    def _moves(self, first: int, end: int) -> Slices[list[Moves]]:
+        transfers, found = self._books.transfers, list[Moves]()
+        while first < (sealed_end := min(end, transfers.base)):
+            found += yield from self._history.sealed.moves(first, sealed_end)
+            first = sealed_end
+        return [*found, *moves_in_memory(transfers, first, end)]
+
+    def _is_far_behind(self, at: SumProgress) -> Slices[bool]:
+        """Whether looking up the accounts that are left is less work than subtracting the rows."""
+        lookups_max = (len(self._books.transfers) - at.row) // _LOOKUP_WORK
+        for first in range(at.account, self._accounts.stop, _STEP):
+            if lookups_max <= 0:
+                break
+            lookups_max -= self._count(first, min(first + _STEP, self._accounts.stop))
+            yield
+        return lookups_max > 0
+
+    def _count(self, first: int, end: int) -> int:
+        counted = new_sums(self._books.accounts, self._groups)
+        counted.add_present(first, end)
+        return sum(line[0] for line in counted.lines().values())
+
+    def _add_present(self, at: SumProgress) -> Slices[None]:
+        transfers, stop = self._books.transfers, self._accounts.stop
+        while at.account < stop and self._has_room:
+            # Each slice ends nearer to the present than the one before, however fast payments come.
+            behind_max = max(0, len(transfers) - at.row - _STEP)
+            yield
+            while len(transfers) - at.row > behind_max and self._has_room:
+                end = self._take(at.row, len(transfers))
+                for moves in (yield from self._moves(at.row, end)):
+                    self.sums.subtract(moves, at.account, stop)
+                at.row = end
+            if at.row == len(transfers):
+                first, at.account = at.account, self._take(at.account, stop)
+                self.sums.add_present(first, at.account)
+
+    def _take(self, first: int, end: int) -> int:
+        """Where a step over these accounts or rows ends."""
+        end = min(end, first + _STEP, first + self._work_left)
+        self._work_left -= end - first
+        return end
+
+    def _look_up(self, at: SumProgress) -> Slices[None]:
+        ids = self._books.accounts.ids
+        while at.account < self._accounts.stop and self._has_room:
+            end = self._take(at.account, self._accounts.stop)
+            for account in range(at.account, end) if self._count(at.account, end) else ():
+                if self._groups.name_of(ids[account]) is not None:
+                    self.sums.add(account, (1, *(yield from self._balances_before(account, at.row))))
+                    self._work_left -= _LOOKUP_WORK
+                    yield
+                    if not self._has_room:
+                        end = account + 1
+                        break
+            at.account = end
+            yield
+
+    def _balances_before(self, account: int, row: int) -> Slices[Balances]:
+        transfers, histories = self._books.transfers, self._books.histories
+        time = self._time if transfers.is_overtaken else TIME_MAX
+        place = bisect_left(histories.rows[account], row) - 1
+        if time < TIME_MAX:
+            last = histories.last_not_after(account, time)
+            place = -1 if last is None else min(place, last)
+        if place >= histories.first_live(account):
+            return histories.balances_at(account, [place])[0]
+        found = yield from self._history.sealed.last_account_row(account, last=min(row, transfers.base), time=time)
+        return (0, 0, 0, 0) if found is None else found.balances
+
+    def _add_back_dated(self, at: SumProgress) -> Slices[None]:
+        if self._day is None or at.late is None:
+            at.late = None
+            return
+        later = range((yield from self._history.rows_between(self._time + 1, TIME_MAX))[0], self._end.row)
+        while at.late and self._has_room:
+            limit = min(ROWS_PER_SLICE, 1 + self._work_left // _LOOKUP_WORK)
+            rows, at.late = yield from dated_rows(self._history, self._only, later, at.late, self._day, limit=limit)
+            self._work_left -= limit * _LOOKUP_WORK
+            for row in rows:
+                sides = (row.debit, (0, 0, row.amount, 0, 0)), (row.credit, (0, 0, 0, 0, row.amount))
+                for account, figures in sides:
+                    if row.timestamp > self._time and self._only in (ANY_ACCOUNT, account):
+                        self.sums.add(account, figures)
