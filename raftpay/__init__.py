@@ -19,7 +19,7 @@ if TYPE_CHECKING:
         Account, AccountBalances, AccountFlag, AccountQuery, AccountRecord, AccountsQuery, BalanceRecord, Change,
         ChangePage, Condition, CreateAccountResult, CreateTransferResult, CurrencyTotals, MovedLeg, OperatorAction,
         OperatorResult, Page, ResultClass, Transaction, TransactionRecord, Transfer, TransferFlag, TransferQuery,
-        TransferRecord, Loss, HoldsQuery,
+        TransferRecord, Loss, BalanceSheet, BalancesQuery, GroupTotals, PeriodLock, ValueQuery, HoldsQuery,
     )
     from raftpay.money.decimals import to_decimal, to_minor
     from raftpay.money import AmountError
@@ -28,12 +28,13 @@ __version__ = "0.4.0"
 
 __all__ = [
     "Account", "AccountBalances", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AmountError",
-    "AsyncClient", "BalanceRecord", "BooksRestored", "Change", "ChangePage", "Client", "ClientError", "Condition",
-    "CreateAccountResult", "CreateTransferResult", "CurrencyTotals", "CursorLost", "HoldsQuery", "Loss", "MovedLeg",
-    "NodeStatus", "NotCommitted", "OperatorAction", "OperatorResult", "Outcome", "OutcomeUnknown", "Outcomes", "Page",
-    "RaftpayError", "Rejected", "ResultClass", "StateDigest", "Transaction", "TransactionOutcome",
-    "TransactionOutcomes", "TransactionRecord", "Transfer", "TransferFlag", "TransferQuery", "TransferRecord",
-    "TrialBalance", "__version__", "new_id", "to_decimal", "to_minor",
+    "AsyncClient", "BalanceRecord", "BalanceSheet", "BalancesQuery", "BooksRestored", "Change", "ChangePage", "Client",
+    "ClientError", "Condition", "CreateAccountResult", "CreateTransferResult", "CurrencyTotals", "CursorLost",
+    "GroupTotals", "HoldsQuery", "Loss", "MovedLeg", "NodeStatus", "NotCommitted", "OperatorAction", "OperatorResult",
+    "Outcome", "OutcomeUnknown", "Outcomes", "Page", "PeriodLock", "RaftpayError", "Rejected", "ResultClass",
+    "StateDigest", "Transaction", "TransactionOutcome", "TransactionOutcomes", "TransactionRecord", "Transfer",
+    "TransferFlag", "TransferQuery", "TransferRecord", "TrialBalance", "ValueQuery", "__version__", "new_id",
+    "to_decimal", "to_minor",
 ]
 
 _ROOMS: Final = {

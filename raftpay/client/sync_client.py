@@ -19,6 +19,7 @@ from raftpay.client.changes import PAGE_EVENTS, changes_of, check_wait
 from raftpay.client.creating import Creation
 from raftpay.client.paging import items_of
 from raftpay.client.runner import Call, Runner
+from raftpay.client.sums import Adding
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import NotCommitted, Rejected
 from raftpay.ledger import (
@@ -27,6 +28,8 @@ from raftpay.ledger import (
     AccountRecord,
     AccountsQuery,
     BalanceRecord,
+    BalanceSheet,
+    BalancesQuery,
     Change,
     CreateAccountResult,
     CreateTransferResult,
@@ -36,7 +39,7 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
-from raftpay.operations import Read
+from raftpay.operations import Operations, Read
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -225,6 +228,20 @@ class Client:
     post_transaction = _transacting(AsyncClient.post_transaction)
     void_transaction = _transacting(AsyncClient.void_transaction)
     close_account = _transacting(AsyncClient.close_account)
+
+    def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
+        """Return the sums over the accounts of a prefix, all at one instant. The deadline applies to each request."""
+        adding, sheet = Adding(query), None
+        while sheet is None:
+            part = self._run(lambda one: one._ask(Operations.balances, adding.request, **how), how.get("deadline_s"))
+            sheet = adding.take(part)
+        return sheet
+
+    value_transfers = _blocking(AsyncClient.value_transfers)
+    related_transfers = _blocking(AsyncClient.related_transfers)
+    period = _blocking(AsyncClient.period)
+    close_period = _blocking(AsyncClient.close_period)
+    set_day_offset = _blocking(AsyncClient.set_day_offset)
     changes_page = _blocking(AsyncClient.changes_page)
     set_unit = _blocking(AsyncClient.set_unit)
     units = _blocking(AsyncClient.units)

@@ -4,6 +4,7 @@ Both ends use it. The service answers these requests with these replies, the fro
 client's methods send and read the same types. service/service.py carries the operations out.
 """
 
+from datetime import date
 from enum import Enum
 from functools import cached_property
 from types import UnionType
@@ -22,7 +23,6 @@ from raftpay.ledger import (
     AccountsQuery,
     BalanceRecord,
     ChangePage,
-    CurrencyTotals,
     HoldsQuery,
     OperatorAction,
     Page,
@@ -33,7 +33,10 @@ from raftpay.ledger import (
     TransferQuery,
     TransferRecord,
 )
+from raftpay.ledger import CurrencyTotals as CurrencyTotals
+from raftpay.ledger.days import OFFSET_MINUTES_MAX
 from raftpay.ledger.packed import PackedPage
+from raftpay.ledger.reports import PART_WORK_MAX, BalancesQuery, Name, PeriodLock, SumPart, SumProgress, ValueQuery
 from raftpay.ledger.types import ExtraRight, Right, Step, Unsigned
 from raftpay.operations.recovery import SILENCE_S_MAX, SILENCE_S_MIN, RejoinState
 from raftpay.operations.recovery import EpochInfo as EpochInfo
@@ -44,6 +47,13 @@ from raftpay.operations.recovery import ShippingInfo as ShippingInfo
 from raftpay.operations.recovery import Standing as Standing
 from raftpay.operations.recovery import Welcome as Welcome
 from raftpay.operations.relays import Nanoseconds, RelayAction, RelayReply, RelayReport, Word
+from raftpay.operations.replies import AccessInfo as AccessInfo
+from raftpay.operations.replies import Founded as Founded
+from raftpay.operations.replies import MemberInfo as MemberInfo
+from raftpay.operations.replies import MemberList as MemberList
+from raftpay.operations.replies import MembersChanged as MembersChanged
+from raftpay.operations.replies import StateDigest as StateDigest
+from raftpay.operations.replies import TrialBalance as TrialBalance
 from raftpay.operations.status import ExpiringClient as ExpiringClient
 from raftpay.operations.status import NodeStatus as NodeStatus
 from raftpay.operations.status import PeerInfo as PeerInfo
@@ -166,6 +176,32 @@ class OfAccounts(Question, frozen=True):
 
 class OfHolds(Question, frozen=True):
     query: HoldsQuery
+
+
+class OfValueDates(Question, frozen=True):
+    query: ValueQuery
+
+
+class OfPayment(Question, frozen=True):
+    transfer_id: str
+
+
+class OfBalances(Question, frozen=True):
+    """after, until: only the groups in (after, until]. They stand for the query's limit and cursor."""
+
+    query: BalancesQuery
+    after: Name = ""
+    until: Name = ""
+    progress: SumProgress | None = None
+    work_max: Annotated[int, Meta(ge=1, le=PART_WORK_MAX)] = PART_WORK_MAX
+
+
+class PeriodEnd(Request, frozen=True):
+    through: date
+
+
+class DayOffset(Request, frozen=True):
+    minutes: Annotated[int, Meta(ge=-OFFSET_MINUTES_MAX, le=OFFSET_MINUTES_MAX)]
 
 
 class BalanceAt(Question, frozen=True):
@@ -303,77 +339,6 @@ class RelayAct(Request, frozen=True):
     time: Nanoseconds = 0
 
 
-# ---- replies --------------------------------------------------------------------------------------------------------
-
-
-class TrialBalance(Struct, frozen=True):
-    """index: the log index of the answer. totals: one line per currency."""
-
-    index: int
-    totals: list[CurrencyTotals]
-
-
-class StateDigest(Struct, frozen=True):
-    """index: the log index of the answer. digest: hex; nodes with the same index have the same digest."""
-
-    index: int
-    digest: str
-
-
-class MemberInfo(Struct, frozen=True):
-    """A member of the cluster. peer, client: its addresses. connected, match_index: as seen by the node that was asked.
-
-    is_voter: whether it counts for majorities; if not, it is a spare (is_spare) or a learner. zone: "" for none.
-    replaces: the member whose place it is about to take. replaced_by: the spare that took its vote when it was gone.
-    command_version: the newest that it could apply when it was last seen; 0 if unknown.
-    sickness: in what it did clearly worse than the others in the last second, or "".
-    """
-
-    name: str
-    peer: str
-    client: str
-    is_voter: bool
-    connected: bool
-    match_index: int | None
-    zone: str = ""
-    is_spare: bool = False
-    replaces: str = ""
-    replaced_by: str = ""
-    command_version: int = 0
-    sickness: str = ""
-
-
-class MemberList(Struct, frozen=True):
-    """index: of the log entry with these members."""
-
-    index: int
-    leader: str | None
-    members: list[MemberInfo]
-
-
-class MembersChanged(Struct, frozen=True):
-    """index: of the log entry with the new members."""
-
-    index: int
-
-
-class Founded(Struct, frozen=True):
-    """is_new: False if the cluster had been founded before. members: its current members."""
-
-    is_new: bool
-    members: list[str]
-
-
-class AccessInfo(Struct, frozen=True):
-    """What a name in the access list may do. role: "" if it was revoked. accounts, without, extra: as granted."""
-
-    name: str
-    role: str
-    accounts: str
-    without: tuple[str, ...] = ()
-    extra: tuple[str, ...] = ()
-
-
 # ---- the table ------------------------------------------------------------------------------------------------------
 
 Asked = TypeVar("Asked", bound=Request)
@@ -481,6 +446,12 @@ class Operations:
     trial_balance = Query(
         Question, TrialBalance, Role.READER, "The totals over all accounts by currency. Amounts are decimal text."
     )
+    balances = Scan(OfBalances, SumPart, Role.READER, "One part of the sums by prefix. Amounts are decimal text.")
+    value_transfers = Scan(OfValueDates, Page[TransferRecord], Role.READER, "A page of a statement by value date.")
+    related_transfers = Scan(OfPayment, list[TransferRecord], Role.READER, "A payment from its hold to its refunds.")
+    period = Query(Question, PeriodLock, Role.READER, "The last closed day, and where days end.")
+    close_period = Write(PeriodEnd, Outcome, Role.CONTROLLER, "Closes all days up to one, for good.", look_at=None)
+    set_day_offset = Write(DayOffset, Outcome, Role.CONTROLLER, "Sets where days end.", look_at="`raftpay period show`")
     state_digest = Query(
         DigestAt, StateDigest, Role.MONITOR, "A digest of the ledger for comparing nodes, once `index` is applied."
     )

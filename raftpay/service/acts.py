@@ -21,11 +21,13 @@ from raftpay.errors import (
     RaftError,
 )
 from raftpay.ledger import ID_LENGTH_MAX, Access, Act, Operate, OperatorAction
+from raftpay.ledger.days import closing, offsetting
 from raftpay.ledger.rules.forms import is_id
 from raftpay.money import AmountError
 from raftpay.money.units import setting_of
 from raftpay.operations import (
     AccountAct,
+    DayOffset,
     Founded,
     Founders,
     MembersChanged,
@@ -33,6 +35,7 @@ from raftpay.operations import (
     NewUnit,
     OldAccess,
     OldMember,
+    PeriodEnd,
     PlacedMember,
     Role,
 )
@@ -93,6 +96,14 @@ class Acts:
             raise ProtocolError(f"code: {error}") from error
         act = Act(call.caller.recorded_name, f"set_unit {asked.code} {asked.decimals}", change)
         self._group_commit.submit(call, check_act(act, "recording a unit's decimals"), is_single=True)
+
+    def close_period(self, call: Call, asked: PeriodEnd) -> None:
+        act = Act(call.caller.recorded_name, f"close_period {asked.through}", closing(asked.through))
+        self._group_commit.submit(call, check_act(act, "closing a period"), is_single=True)
+
+    def set_day_offset(self, call: Call, asked: DayOffset) -> None:
+        act = Act(call.caller.recorded_name, f"set_day_offset {asked.minutes}", offsetting(asked.minutes))
+        self._group_commit.submit(call, check_act(act, "an offset of the ledger's days"), is_single=True)
 
     # ---- access -----------------------------------------------------------------------------------------------------
 

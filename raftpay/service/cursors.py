@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from raftpay.errors import CursorLost
 from raftpay.ledger import Page
-from raftpay.operations import OfAccount, OfAccounts, OfHolds, OfTransfers, Request
+from raftpay.operations import OfAccount, OfAccounts, OfHolds, OfTransfers, OfValueDates, Request
 
 BEGIN_AGAIN = "Start again at the first page, and compare it with what you have"
 _LINEAGE_END = "."
@@ -14,7 +14,7 @@ _LINEAGE_END = "."
 
 def read_cursor(asked: Request, lineage: int) -> Request:
     """The request with the ledger's own cursor. Raises CursorLost for a cursor from before the books lost rows."""
-    if not isinstance(asked, OfAccount | OfAccounts | OfHolds | OfTransfers) or not asked.query.cursor:
+    if not isinstance(asked, OfAccount | OfAccounts | OfHolds | OfTransfers | OfValueDates) or not asked.query.cursor:
         return asked
     found, _, cursor = asked.query.cursor.rpartition(_LINEAGE_END)
     if found != _named(lineage):

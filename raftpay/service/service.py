@@ -31,7 +31,7 @@ from raftpay.money.units import units_in
 from raftpay.operations import Kind, Lookup, OfTransfers, Operation, Operations, Question, Read, Request
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
-from raftpay.service import own_accounts, requests
+from raftpay.service import own_accounts, reports, requests
 from raftpay.service.acts import Acts
 from raftpay.service.after_loss import AfterLoss
 from raftpay.service.automation import Automation
@@ -352,6 +352,19 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.changes: Entry(lambda s, *a: s.tails.submit(*a), _NONE, _changes),
     Operations.packed_changes: Entry(lambda s, *a: s.tails.submit(*a), _NONE, _changes),
     Operations.trial_balance: _query(_trial_balance, _ALL),
+    Operations.balances: _query(
+        lambda ledger, at, q: reports.sum_part(ledger, at.epoch.lineage, q),
+        lambda asked: [asked.query.account_id or asked.query.prefix],
+    ),
+    Operations.value_transfers: _query(
+        lambda ledger, at, q: reports.value_transfers(ledger, at.epoch.lineage, q.query), _QUERIED
+    ),
+    Operations.related_transfers: _query(
+        lambda ledger, at, q: ledger.queries.related_transfers(q.transfer_id, at.prefix), _NONE
+    ),
+    Operations.period: _query(lambda ledger, *_: reports.period_lock(ledger), _NONE, lambda _: 0),
+    Operations.close_period: Entry(lambda s, *a: s.acts.close_period(*a), _ALL),
+    Operations.set_day_offset: Entry(lambda s, *a: s.acts.set_day_offset(*a), _ALL),
     Operations.state_digest: Entry(Service._state_digest, _NONE),
     Operations.status: Entry(Service._status, _NONE),
     Operations.indicators: Entry(lambda s, call, asked: call.answer(s.samples(asked.after_s)), _NONE),

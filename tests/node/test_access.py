@@ -20,10 +20,12 @@ from raftpay.ledger import (
     AccountFlag,
     AccountQuery,
     AccountsQuery,
+    BalancesQuery,
     OperatorAction,
     Transfer,
     TransferFlag,
     TransferQuery,
+    ValueQuery,
 )
 from raftpay.node import Node
 from raftpay.operations import AccessInfo, Role
@@ -291,6 +293,8 @@ def test_a_role_may_be_limited_to_accounts_of_a_prefix(tmp_path: Path) -> None:
                 assert all(outcome.is_ok for outcome in outcomes)
                 assert (await shop.lookup_accounts(["shop:till"]))[0] is not None
                 assert len((await shop.list_accounts(AccountsQuery(prefix="shop:"))).items) == 3
+                assert [line.accounts for line in (await shop.balances(BalancesQuery("shop:"))).items] == [3]
+                assert await shop.related_transfers("other") == []
                 assert (await shop.status()).is_voter
                 seen = await shop.lookup_transfers(["t1", "foreign", "other"])
                 assert [transfer is not None for transfer in seen] == [True, True, False]
@@ -307,6 +311,10 @@ def test_a_role_may_be_limited_to_accounts_of_a_prefix(tmp_path: Path) -> None:
                     (shop.account_transfers(AccountQuery("bank:a")), "uses 'bank:a'"),
                     (shop.account_transfers(AccountQuery(ACTS)), "uses 'raftpay acts'"),
                     (shop.list_accounts(AccountsQuery()), "does not name"),
+                    (shop.balances(BalancesQuery()), "does not name"),
+                    (shop.balances(BalancesQuery("shop")), "uses 'shop'"),
+                    (shop.balances(BalancesQuery("shop:", account_id="bank:a")), "uses 'bank:a'"),
+                    (shop.value_transfers(ValueQuery("bank:a")), "uses 'bank:a'"),
                     (shop.trial_balance(), "trial_balance concerns all accounts"),
                     (shop.query_transfers(TransferQuery()), "query_transfers concerns all accounts"),
                 ):

@@ -23,6 +23,10 @@ READING = WATCHING | {
     "open_holds",
     "trial_balance",
     "units",
+    "balances",
+    "value_transfers",
+    "related_transfers",
+    "period",
     "changes",
     "packed_changes",
     "report_relay",
@@ -33,7 +37,7 @@ MAY = {
     Role.MONITOR: WATCHING,
     Role.READER: READING,
     Role.PAYER: READING | {"create_accounts", "create_transfers", "create_transactions", "update_account"},
-    Role.CONTROLLER: READING | {"set_unit", "operate"},
+    Role.CONTROLLER: READING | {"set_unit", "close_period", "set_day_offset", "operate"},
     Role.ADMIN: WATCHING
     | {
         "found",

@@ -1,0 +1,66 @@
+"""The methods of AsyncClient for finance and support: sums, value dates, the period lock, and a payment's steps."""
+
+from calendar import monthrange
+from datetime import date
+from typing import Unpack
+
+from raftpay import operations as rows
+from raftpay.client.arguments import invalid
+from raftpay.client.core import Core
+from raftpay.client.options import How
+from raftpay.client.sums import Adding
+from raftpay.ledger import BalanceSheet, BalancesQuery, Page, PeriodLock, TransferRecord, ValueQuery
+from raftpay.ledger.results import SettingResult
+from raftpay.operations import Operations
+
+
+class Reports(Core):
+    async def balances(self, query: BalancesQuery, **how: Unpack[How]) -> BalanceSheet:
+        """Return the sums over the accounts of a prefix, all at one instant.
+
+        A large sum takes several requests, and the deadline applies to each. Raises CursorLost if a restore has come
+        since the query's position or cursor.
+        """
+        adding, sheet = Adding(query), None
+        while sheet is None:
+            sheet = adding.take(await self._ask(Operations.balances, adding.request, **how))
+        return sheet
+
+    async def value_transfers(self, query: ValueQuery, **how: Unpack[How]) -> Page[TransferRecord]:
+        """Return one page of an account's statement by value date. It can be empty although it has a cursor."""
+        return await self._ask(Operations.value_transfers, rows.OfValueDates(query), **how)
+
+    async def related_transfers(self, transfer_id: str, **how: Unpack[How]) -> list[TransferRecord]:
+        """Return the first 256 steps of the payment that has this one: hold, changes, captures, void and refunds."""
+        return await self._ask(Operations.related_transfers, rows.OfPayment(transfer_id), **how)
+
+    async def period(self, **how: Unpack[How]) -> PeriodLock:
+        """Return the last closed day, and the offset of the ledger's days."""
+        return await self._ask(Operations.period, rows.Question(), **how)
+
+    async def close_period(
+        self, through: date, *, confirm: date, mid_month: bool = False, deadline_s: float | None = None
+    ) -> None:
+        """Close all days up to and including one that is over. This cannot be undone. Safe to repeat.
+
+        confirm: the same day again. mid_month: needed unless it is the last of its month. Raises Rejected.
+        """
+        if type(through) is not date:
+            raise invalid("through", f"found {type(through).__name__}, expected a datetime.date")
+        if confirm != through:
+            raise invalid("confirm", f"found {confirm}, expected {through} again. Nothing was closed")
+        if through.day != monthrange(through.year, through.month)[1] and not mid_month:
+            advice = "Nothing was closed. If you mean that day, add mid_month (--mid-month)"
+            raise invalid("through", f"{through} is not the last day of its month. {advice}")
+        _, result = await self._ask(Operations.close_period, rows.PeriodEnd(through), deadline_s=deadline_s)
+        if result == SettingResult.DAY_NOT_OVER:
+            raise invalid("through", f"{through} is not over yet, by the ledger's clock and offset. Nothing was closed")
+        # If a later day is closed, so is this one.
+        if result not in (SettingResult.DONE, SettingResult.PERIOD_CLOSED):
+            raise invalid("through", f"found {through}, expected a day after 1970-01-01")
+
+    async def set_day_offset(self, minutes: int, *, deadline_s: float | None = None) -> None:
+        """Let days end at midnight of a zone so many minutes ahead of UTC. Raises Rejected once a period is closed."""
+        _, result = await self._ask(Operations.set_day_offset, rows.DayOffset(minutes), deadline_s=deadline_s)
+        if result:
+            raise invalid("minutes", "a period is closed, and another offset would change its figures")
