@@ -1,6 +1,7 @@
 """Times on the command line, as raftpay/times.py reads them. No command lives here."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 import click
@@ -20,6 +21,22 @@ def period_options(function: Callable[..., int]) -> Callable[..., int]:
     return click.option("--from", "begin", metavar="DATE", help=_FROM_HELP)(function)
 
 
+def by_option(function: Callable[..., int]) -> Callable[..., int]:
+    told = "Go by the time of booking, or by value date. Value dates have no time or zone."
+    choice = click.Choice(["booking", "value"])
+    return click.option("--by", type=choice, default="booking", show_default=True, help=told)(function)
+
+
+@contextmanager
+def as_options(**arguments: str) -> Iterator[None]:
+    """Turns the rejection of a field into BadParameter. arguments: the names of those fields that are not options."""
+    try:
+        yield
+    except Rejected as error:
+        hint = arguments.get(error.field, f"'--{error.field}'")
+        raise click.BadParameter(error.args[0].removeprefix(f"{error.field}: "), param_hint=hint) from error
+
+
 def nanoseconds(text: str) -> int:
     """The instant as ledger time; for a date, its start. Raises BadParameter."""
     return in_range(_read(text, None).start)
@@ -27,10 +44,8 @@ def nanoseconds(text: str) -> int:
 
 def period(begin: str | None, end: str | None) -> Period:
     """From `begin` to before `end`; if `end` is a date, that whole day is included. Raises BadParameter."""
-    try:
+    with as_options():
         found = Period.between(begin, end)
-    except Rejected as error:
-        raise click.BadParameter(str(error.__cause__), param_hint=f"'--{error.field}'") from error
     if found.last < max(found.first, 1):
         raise click.BadParameter(
             f"--from {begin or '1970-01-01'} --to {end} is an empty period: --to must be later (a date includes that "

@@ -36,6 +36,8 @@ SECTIONS: Final = {
         "unit": "Record the decimals of your own units.",
         "history": "Show an account's transfers and the balance after each.",
         "statement": "Print an account statement for a period.",
+        "balances": "Sum the accounts of a prefix, now or at a past time.",
+        "period": "Close a month, so that its figures never change.",
         "search": "Find transfers by reference or metadata.",
         "tail": "Print the ledger's events as they happen.",
         "sql": "Query the whole history in SQL (read-only).",

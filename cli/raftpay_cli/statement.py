@@ -15,16 +15,16 @@ import msgspec
 from raftpay.app.periods import Period
 from raftpay.app.statement import Line, Statement
 from raftpay.ledger.records import BalanceRecord
-from raftpay.ledger.types import TIME_MAX, TransferFlag
+from raftpay.ledger.types import TIME_MAX
 from raftpay.payments.iso20022 import camt
 from raftpay.payments.iso20022.camt import camt_entries, camt_head
-from raftpay.payments.iso20022.values import END_TO_END_ID, time_text
+from raftpay.payments.report_csv import LINE_COLUMNS, line_cells, pairs_text
 from raftpay_cli.amounts import decimals, figure
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, record_value
 from raftpay_cli.output import emit_csv, json_text, second
-from raftpay_cli.periods import period, period_options
+from raftpay_cli.periods import as_options, by_option, period, period_options
 from raftpay_cli.root import complain
 from raftpay_cli.settings import Settings
 from raftpay_cli.streams import printable, problem_with
@@ -32,17 +32,12 @@ from raftpay_cli.streams import printable, problem_with
 # Widths of the text columns; longer words push what follows to the right.
 _NUMBER: Final = 15
 _TIME, _ID, _ACCOUNT, _KIND, _CODE = 19, 36, 20, 8, 5
-_KINDS: Final = {TransferFlag.POST_PENDING: "post", TransferFlag.REVERSAL: "reversal"}
-# From id to reference they are those of a file for `raftpay pay`.
-_COLUMNS: Final = (
-    *("time", "id", "debit_account", "credit_account", "amount", "currency", "code", "reference"),
-    *("kind", "change", "balance", END_TO_END_ID, "metadata"),
-)
 
 
 @click.command(cls=Command)
 @click.argument("account_id", metavar="ACCOUNT")
 @period_options
+@by_option
 @click.option(
     "--format",
     "form",
@@ -52,12 +47,12 @@ _COLUMNS: Final = (
     help="csv has a row for each transfer, with the signed change and the balance after it. camt.053 is ISO 20022.",
 )
 @pass_settings
-def statement(settings: Settings, account_id: str, begin: str | None, end: str | None, form: str) -> int:
+def statement(settings: Settings, account_id: str, begin: str | None, end: str | None, *, by: str, form: str) -> int:
     """Print a statement of ACCOUNT: opening balance, each transfer that moved money, totals, closing balance.
 
     --from 2026-01-01 --to 2026-01-31 is January. Without --from it begins with the account, without --to it ends with
     what was in the ledger when the command started. Pending transfers are not listed until they are posted (see
-    history).
+    history). With --by value a back-dated transfer is in the period of its value date.
 
     It is printed while it is read. If the lines do not add up to the closing balance, it is printed all the same, and
     the exit code is 1. After any other failure the printed statement is incomplete.
@@ -69,13 +64,20 @@ def statement(settings: Settings, account_id: str, begin: str | None, end: str |
         account = client.lookup_accounts([account_id])[0]
         if account is None:
             return not_found("account", account_id, settings)
+        if by == "value":
+            offset_minutes = client.period().offset_minutes
+            with as_options():
+                asked = Period.by_value(begin, end, offset_minutes)
         found = Statement(client, account, asked)
         if settings.is_json:
             _write_json(found, asked)
         elif form == "text":
             _write_text(found, asked)
         elif form == "csv":
-            emit_csv(_COLUMNS, (_cells(line) for lines in _wanted_pages(found) for line in lines))
+            places = decimals(account.currency)
+            emit_csv(
+                LINE_COLUMNS, (line_cells(line, asked, places) for lines in _wanted_pages(found) for line in lines)
+            )
         else:
             _write_camt(found)
     if problem_with(sys.stdout) is None and (complaint := _complaint(found)):
@@ -114,20 +116,6 @@ def _write_camt(found: Statement) -> None:
     _write(camt.TAIL)
 
 
-def _cells(line: Line) -> tuple[object, ...]:
-    transfer, currency = line.transfer, line.transfer.currency
-    return (
-        *(time_text(transfer.timestamp), transfer.id, transfer.debit_account, transfer.credit_account),
-        *(figure(transfer.amount, currency), currency, transfer.code, transfer.reference, _kind(transfer.flags)),
-        *(figure(line.change, currency), figure(line.balance, currency)),
-        *(transfer.metadata.get(END_TO_END_ID, ""), _pairs(transfer.metadata)),
-    )
-
-
-def _pairs(metadata: dict[str, str]) -> str:
-    return msgspec.json.encode(metadata).decode() if metadata else ""
-
-
 # ---- JSON
 
 
@@ -138,7 +126,7 @@ def _write_json(found: Statement, asked: Period) -> None:
     _write(json_text({**head, "opening": _balances(found.opening)})[:-1] + ', "lines": [')
     separator = "\n"
     for lines in _wanted_pages(found):
-        _write(separator + ",\n".join(json_text(_line_value(line)) for line in lines))
+        _write(separator + ",\n".join(json_text(_line_value(line, asked)) for line in lines))
         separator = ",\n"
     tail = {
         "line_count": found.line_count,
@@ -155,12 +143,13 @@ def _end(asked: Period) -> int:
 
 
 # Any: whatever JSON can represent.
-def _line_value(line: Line) -> dict[str, Any]:
+def _line_value(line: Line, asked: Period) -> dict[str, Any]:
     return {
         "direction": "debit" if line.is_debit else "credit",
         "counterparty": line.counterparty,
         "balance": line.balance,
         "transfer": record_value(line.transfer),
+        "value_date": asked.value_date(line.transfer),
     }
 
 
@@ -180,24 +169,33 @@ def _write_text(found: Statement, asked: Period) -> None:
         end = f"now, last changed {second(found.closing.timestamp)}"
     else:
         end = f"its last change, {second(found.closing.timestamp)}"
-    _write(f"Statement of {account.id}, {currency}, from {begin} to {end}, UTC\n\n")
-    _write(_row("time (UTC)", ("out", "in", "balance"), _words("transfer", "with", "kind", "code", "reference")))
+    span, when = f"from {begin} to {end}, UTC", "time (UTC)"
+    if asked.days:
+        span = f"by value date, from {asked.days[0] or 'the first'} through {asked.days[1] or 'today'}"
+        when = "value date"
+    _write(f"Statement of {account.id}, {currency}, {span}\n\n")
+    _write(_row(when, ("out", "in", "balance"), _words("transfer", "with", "kind", "code", "reference")))
     _write(_row("", ("", "", figure(found.opening.balance, currency)), "opening balance"))
     for lines in _wanted_pages(found):
-        _write("".join(_line_text(line, currency) for line in lines))
+        _write("".join(_line_text(line, asked) for line in lines))
     totals = (figure(found.debits, currency), figure(found.credits, currency))
     _write(_row("", (*totals, figure(found.closing.balance, currency)), "totals, closing balance"))
     _write(f"\n{found.line_count} {'line' if found.line_count == 1 else 'lines'}.{_reserved(found, currency)}\n")
 
 
-def _line_text(line: Line, currency: str) -> str:
-    transfer = line.transfer
+def _line_text(line: Line, asked: Period) -> str:
+    transfer, currency = line.transfer, line.transfer.currency
     amount = figure(transfer.amount, currency)
     numbers = (amount if line.is_debit else "", "" if line.is_debit else amount, figure(line.balance, currency))
-    kind, code = _kind(transfer.flags), str(transfer.code)
-    text = "  ".join(filter(None, (transfer.reference, _pairs(transfer.metadata))))
+    kind, code = line.kind, str(transfer.code)
+    when, other = second(transfer.timestamp), f"(value date {transfer.value_date})"
+    if asked.days:
+        when, other = str(asked.value_date(transfer)), f"(booked {when} UTC)"
+    text = "  ".join(
+        filter(None, (transfer.reference, pairs_text(transfer.metadata), other if transfer.value_date else ""))
+    )
     words = _words(transfer.id, line.counterparty, kind, code, printable(text))
-    return _row(second(transfer.timestamp), numbers, words)
+    return _row(when, numbers, words)
 
 
 def _row(time: str, numbers: tuple[str, str, str], words: str) -> str:
@@ -208,10 +206,6 @@ def _row(time: str, numbers: tuple[str, str, str], words: str) -> str:
 def _words(transfer_id: str, counterparty: str, kind: str, code: str, reference: str) -> str:
     columns = (transfer_id.ljust(_ID), counterparty.ljust(_ACCOUNT), kind.ljust(_KIND), code.rjust(_CODE), reference)
     return "  ".join(columns)
-
-
-def _kind(flags: int) -> str:
-    return next((kind for flag, kind in _KINDS.items() if flags & flag), "")
 
 
 def _reserved(found: Statement, currency: str) -> str:

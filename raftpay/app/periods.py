@@ -1,11 +1,14 @@
 """What `from` and `to` mean: the end of one period, given as the start of the next, leaves no gap and no overlap."""
 
+import re
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, tzinfo
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from typing import Self
 
+from msgspec.structs import replace
+
 from raftpay.errors import Rejected
-from raftpay.ledger import TIME_MAX
+from raftpay.ledger import TIME_MAX, BalancesQuery, TransferRecord
 from raftpay.times import Time, parse_time, zone_of
 
 
@@ -14,11 +17,13 @@ class Period:
     """first, last: nanoseconds since the epoch, inclusive. An empty period has last before first.
 
     zones: in which its two ends were given.
+    days: the first and the last value date, each None for no bound; None for a period of booking times.
     """
 
     first: int = 0
     last: int = TIME_MAX
     zones: tuple[tzinfo, tzinfo] = field(default=(UTC, UTC), compare=False)
+    days: tuple[date | None, date | None] | None = None
 
     @classmethod
     def between(cls, begin: str | None, end: str | None) -> Self:
@@ -26,6 +31,22 @@ class Period:
         first = 0 if begin is None else in_range(_read(begin, "from").start)
         last = TIME_MAX if end is None else in_range(_read(end, "to").end - 1)
         return cls(first, last, (zone_of(begin or end or ""), zone_of(end or begin or "")))
+
+    @classmethod
+    def by_value(cls, begin: str | None, end: str | None, offset_minutes: int) -> Self:
+        """The value dates from `begin` to `end`, inclusive. offset_minutes: of the ledger's days. Raises Rejected."""
+        zone = timezone(timedelta(minutes=offset_minutes))
+        days = None if begin is None else day_of(begin, "from"), None if end is None else day_of(end, "to")
+        times = cls.between(*(f"{day}{datetime.now(zone):%z}" if day else None for day in days))
+        return cls(times.first, times.last, (zone, zone), days)
+
+    def value_date(self, transfer: TransferRecord) -> str | None:
+        """Its own. Otherwise the day of its booking, if this period is by value date and so knows the ledger's days."""
+        own = str(transfer.value_date) if transfer.value_date else None
+        if not self.days:
+            return own
+        booked = self.local(transfer.timestamp)[:10]
+        return min(own or booked, booked)
 
     def local(self, time: int) -> str:
         """ISO 8601 to the second, in the zone of the nearer end: their offsets differ if the clocks have changed."""
@@ -37,6 +58,22 @@ def as_of(text: str) -> int:
     """The last nanosecond that counts for a balance: the instant itself, or the end of a date. Raises Rejected."""
     start, end = _read(text, "at")
     return in_range(max(start, end - 1))
+
+
+def sums_as_of(query: BalancesQuery, at: str | None, *, by_value: bool) -> BalancesQuery:
+    """The query for that time or value date. Raises Rejected."""
+    if at is None:
+        return query
+    return replace(query, value_date=day_of(at, "at")) if by_value else replace(query, at=as_of(at))
+
+
+def day_of(text: str, name: str) -> date:
+    """One of the ledger's days. A time or a zone is refused, because it would have to be ignored. Raises Rejected."""
+    start, end = _read(text, name)
+    if end - start != 86_400 * 10**9 or zone_of(text) is not UTC or re.search(r"([Zz]|UTC|[+-]00:?(00)?)\s*$", text):
+        complaint = f"found {text!r}, expected a date such as 2026-01-31, without a time or a zone"
+        raise Rejected(f"{name}: {complaint}", field=name)
+    return date(1970, 1, 1) + timedelta(seconds=start // 10**9)
 
 
 def _read(text: str, name: str) -> Time:

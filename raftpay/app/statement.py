@@ -8,22 +8,35 @@ and amounts separately.
 
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Final, Protocol, Self
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from raftpay.app.periods import Period
-from raftpay.client import AsyncClient
-from raftpay.ledger import AccountQuery, AccountRecord, BalanceRecord, Page, TransferFlag, TransferRecord
+from raftpay.client import AsyncClient, Client
+from raftpay.errors import QueryError
+from raftpay.ledger import (
+    AccountQuery,
+    AccountRecord,
+    BalanceRecord,
+    BalanceSheet,
+    BalancesQuery,
+    Page,
+    TransferFlag,
+    TransferRecord,
+    ValueQuery,
+)
 
 # Transfers per request: what the reader keeps in memory, and a few milliseconds of a node's event loop.
 PAGE_TRANSFERS: Final = 250
 _MOVES_NOTHING: Final = int(TransferFlag.PENDING | TransferFlag.VOID_PENDING)
+_KINDS: Final = {TransferFlag.POST_PENDING: "post", TransferFlag.REVERSAL: "reversal"}
 _NOTHING_YET: Final = BalanceRecord(0, 0, 0, 0, 0)
 
 
 class Books(Protocol):
-    """The source of a statement: a client, or a ledger itself."""
+    """The source of a statement: a client, or a ledger itself. One by value date needs a client."""
 
     def lookup_accounts(self, ids: Sequence[str], /) -> list[AccountRecord | None]: ...
 
@@ -43,6 +56,10 @@ class Line:
     @property
     def change(self) -> int:
         return -self.transfer.amount if self.is_debit else self.transfer.amount
+
+    @property
+    def kind(self) -> str:
+        return next((kind for flag, kind in _KINDS.items() if self.transfer.flags & flag), "")
 
     @property
     def counterparty(self) -> str:
@@ -67,17 +84,25 @@ class Reading:
     """
 
     def __init__(
-        self, account: AccountRecord, period: Period, *, opening: BalanceRecord | None, closing: BalanceRecord | None
+        self,
+        account: AccountRecord,
+        period: Period,
+        *,
+        opening: BalanceRecord | None,
+        closing: BalanceRecord | None,
+        position: str = "",
     ) -> None:
-        """The closing balance must be read first."""
-        self.account, self.period = account, period
+        """The closing balance must be read first. position: from which both were read, if by value date."""
+        self.account, self.period, self.position = account, period, position
         self.closing = closing or _NOTHING_YET
         # If nothing was booked in the period, the opening balance may include changes after the closing balance.
         self.opening = self.closing if self.closing.timestamp < period.first else opening or _NOTHING_YET
         self.debits = self.credits = self.line_count = 0
         # For the next page; None after the last. Nothing later than the closing balance belongs to the statement.
-        self._query: AccountQuery | None = AccountQuery(
-            account.id, period.first, self.closing.timestamp, limit=PAGE_TRANSFERS
+        self._query: AccountQuery | ValueQuery | None = (
+            ValueQuery(account.id, *period.days, position, PAGE_TRANSFERS)
+            if period.days
+            else AccountQuery(account.id, period.first, self.closing.timestamp, limit=PAGE_TRANSFERS)
         )
 
     def _lines(self, page: Page[TransferRecord]) -> list[Line]:
@@ -97,19 +122,48 @@ class Reading:
         return debits, credits_
 
 
+def _closing_query(account: AccountRecord, period: Period) -> BalancesQuery:
+    return BalancesQuery(account_id=account.id, value_date=period.days[1] if period.days else None)
+
+
+def _opening_query(account: AccountRecord, period: Period, position: str) -> BalancesQuery:
+    assert period.days
+    assert period.days[0]
+    return BalancesQuery(account_id=account.id, value_date=period.days[0] - timedelta(1), position=position)
+
+
+def _balances(sheet: BalanceSheet, time: int) -> BalanceRecord:
+    dp, d, cp, c = astuple(sheet.items[0])[-4:] if sheet.items else (0, 0, 0, 0)
+    return BalanceRecord(min(time, sheet.time), dp, d, cp, c)
+
+
 class Statement(Reading):
     """One statement, to be read once."""
 
     def __init__(self, books: Books, account: AccountRecord, period: Period) -> None:
-        closing = books.balance_at(account.id, period.last)
-        opening = books.balance_at(account.id, period.first - 1) if period.first else None
-        super().__init__(account, period, opening=opening, closing=closing)
+        closing: BalanceRecord | None
+        opening, position = None, ""
+        if period.days:
+            assert isinstance(books, Client)
+            sheet = books.balances(_closing_query(account, period))
+            closing, position = _balances(sheet, period.last), sheet.position
+            if period.first:
+                opening = _balances(books.balances(_opening_query(account, period, position)), period.first - 1)
+        else:
+            closing = books.balance_at(account.id, period.last)
+            opening = books.balance_at(account.id, period.first - 1) if period.first else None
+        super().__init__(account, period, opening=opening, closing=closing, position=position)
         self._books = books
 
     def pages(self) -> Iterator[list[Line]]:
         """The lines, oldest first. Each page is requested when the one before is done."""
-        while self._query:
-            if lines := self._lines(self._books.account_transfers(self._query)):
+        while query := self._query:
+            if isinstance(query, ValueQuery):
+                assert isinstance(self._books, Client)
+                page = self._books.value_transfers(query)
+            else:
+                page = self._books.account_transfers(query)
+            if lines := self._lines(page):
                 yield lines
 
 
@@ -120,14 +174,31 @@ class AsyncStatement(Reading):
 
     @classmethod
     async def open(cls, client: AsyncClient, account: AccountRecord, period: Period) -> Self:
-        closing = await client.balance_at(account.id, period.last)
-        opening = await client.balance_at(account.id, period.first - 1) if period.first else None
-        found = cls(account, period, opening=opening, closing=closing)
+        closing: BalanceRecord | None
+        opening, position = None, ""
+        if period.days:
+            sheet = await client.balances(_closing_query(account, period))
+            closing, position = _balances(sheet, period.last), sheet.position
+            if period.first:
+                opening = _balances(await client.balances(_opening_query(account, period, position)), period.first - 1)
+        else:
+            closing = await client.balance_at(account.id, period.last)
+            opening = await client.balance_at(account.id, period.first - 1) if period.first else None
+        found = cls(account, period, opening=opening, closing=closing, position=position)
         found._client = client
         return found
 
     async def pages(self) -> AsyncIterator[list[Line]]:
         """As `Statement.pages`."""
-        while self._query:
-            if lines := self._lines(await self._client.account_transfers(self._query)):
+        client = self._client
+        while query := self._query:
+            page = client.value_transfers(query) if isinstance(query, ValueQuery) else client.account_transfers(query)
+            if lines := self._lines(await page):
                 yield lines
+
+    def check_total(self) -> None:
+        """After the last page. Raises QueryError if the lines do not lead to the closing balance."""
+        if self.difference() != (0, 0):
+            raise QueryError(
+                f"the statement of {self.account.id} does not add up: ask again, then run `raftpay check --deep`"
+            )

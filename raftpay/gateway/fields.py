@@ -47,6 +47,9 @@ Until = Annotated[
 ValueDate = Annotated[
     date, Meta(description="The day on which it counts, if not today. Not in the future, nor in a closed period.")
 ]
+ByDate = Annotated[
+    Literal["booking", "value"], Meta(description="Go by the time of booking, or by value date, which has no zone.")
+]
 Cursor = Annotated[str, Meta(description="The `next` of the previous page.")]
 Limit = Annotated[int, Meta(ge=1, le=1000, description="Items in a page, at most.")]
 

@@ -4,11 +4,13 @@ from typing import Final
 
 from raftpay.gateway.api import (
     accounts,
+    balances,
     batches,
     changes,
     cluster,
     iso20022,
     statements,
+    stories,
     transactions,
     transfers,
     units,
@@ -17,7 +19,19 @@ from raftpay.gateway.routes import Route
 
 ROUTES: Final = tuple(
     route
-    for module in (accounts, transfers, transactions, batches, statements, units, changes, iso20022, cluster)
+    for module in (
+        accounts,
+        transfers,
+        transactions,
+        batches,
+        statements,
+        balances,
+        stories,
+        units,
+        changes,
+        iso20022,
+        cluster,
+    )
     for route in vars(module).values()
     if isinstance(route, Route)
 )

@@ -1,7 +1,7 @@
 """Statements: the transfers that moved money, each with the balance after it."""
 
-import contextlib
 import re
+from collections.abc import AsyncGenerator
 from typing import Annotated, Final, Literal
 
 from aiohttp import web
@@ -11,15 +11,16 @@ from raftpay.app import statement
 from raftpay.app.periods import Period
 from raftpay.app.units import units_for
 from raftpay.app.views import Decimals, Sum, TransferView
-from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.api.transfers import InPeriod, period_of
 from raftpay.gateway.asked import Asked, found
-from raftpay.gateway.fields import Until, When
+from raftpay.gateway.downloads import CSV, download
+from raftpay.gateway.fields import ByDate, Until, When
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import XML, Call, route
-from raftpay.ledger import AccountQuery
+from raftpay.ledger import AccountQuery, ValueQuery
 from raftpay.money.units import decimals_of
 from raftpay.payments.iso20022.camt import camt053
+from raftpay.payments.report_csv import LINE_COLUMNS, encoded, line_cells
 
 # The time of the last line, the opening and closing balance, the balance so far, and the ledger's own cursor.
 _CURSOR: Final = re.compile(r"([0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(.+)")
@@ -30,6 +31,7 @@ class StatementLine(Struct, gc=False):
     counterparty: str
     balance: Annotated[str, Meta(description="After this line, in minor units.")]
     transfer: TransferView
+    value_date: Annotated[str | None, Meta(description="The transfer's own; with `by=value`, else its booking day.")]
 
 
 class StatementPage(Struct):
@@ -45,39 +47,53 @@ class StatementPage(Struct):
 class Between(Asked, frozen=True, rename={"since": "from", "until": "to"}):
     since: When = ""
     until: Until = ""
+    by: ByDate = "booking"
 
 
-def _period(query: InPeriod | Between) -> Period:
+class OfStatement(InPeriod, frozen=True):
+    by: ByDate = "booking"
+
+
+async def _period(call: Call, query: OfStatement | Between) -> Period:
     period = period_of(query.since, query.until)
     if period.last + 1 < period.first:
         raise problem("field", "to: found a time before `from`, expected a later one", field="to")
+    if query.by == "value":
+        return Period.by_value(query.since or None, query.until or None, (await call.client.period()).offset_minutes)
     return period
 
 
 @route("GET", "/v1/accounts/{id}/statement")
-async def get_statement(call: Call, query: InPeriod) -> StatementPage:
+async def get_statement(call: Call, query: OfStatement) -> StatementPage:
     """Get a page of an account's statement.
 
     The first page fixes the closing balance: later transfers are not part of the statement.
     """
-    period = _period(query)
+    if query.by == "value" and query.newest_first:
+        raise problem("field", "newest_first: a statement by value date begins with the oldest", field="newest_first")
+    period, position = await _period(call, query), ""
     account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
     if not query.cursor:
         whole = await statement.AsyncStatement.open(call.client, account, period)
         end, opening, closing = whole.closing.timestamp, whole.opening.balance, whole.closing.balance
-        balance, cursor = closing if query.newest_first else opening, ""
+        balance, cursor, position = closing if query.newest_first else opening, "", whole.position
     elif parts := _CURSOR.fullmatch(query.cursor):
         (end, opening, closing, balance), cursor = map(int, parts.groups()[:4]), parts[5]
     else:
         raise problem("field", "cursor: expected the `next` of the previous page", field="cursor")
-    page = await call.client.account_transfers(
-        AccountQuery(call.id, period.first, end, limit=query.limit, newest_first=query.newest_first, cursor=cursor)
-    )
+    if period.days:
+        page = await call.client.value_transfers(ValueQuery(call.id, *period.days, position, query.limit, cursor))
+    else:
+        page = await call.client.account_transfers(
+            AccountQuery(call.id, period.first, end, limit=query.limit, newest_first=query.newest_first, cursor=cursor)
+        )
     lines, units = [], await units_for(call.client, [account.currency])
     for line in statement.lines_of(call.id, page, balance, newest_first=query.newest_first):
         balance += -line.change if query.newest_first else line.change
-        view = TransferView.of(line.transfer, units)
-        lines.append(StatementLine("debit" if line.is_debit else "credit", line.counterparty, str(line.balance), view))
+        view, day = TransferView.of(line.transfer, units), period.value_date(line.transfer)
+        lines.append(
+            StatementLine("debit" if line.is_debit else "credit", line.counterparty, str(line.balance), view, day)
+        )
     following = f"{end}_{opening}_{closing}_{balance}_{page.cursor}" if page.cursor else None
     decimals = decimals_of(account.currency, units)
     return StatementPage(call.id, account.currency, decimals, str(opening), str(closing), lines, following)
@@ -90,16 +106,23 @@ async def get_camt053(call: Call, query: Between) -> web.StreamResponse:
     If the cluster fails on the way, the connection is cut, and the document is not well-formed.
     """
     account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
-    async with contextlib.aclosing(camt053(call.client, account, _period(query))) as pieces:
-        try:
-            first = await anext(pieces)
-        except ConfigError as error:
-            raise problem("field", str(error), field="id") from error
-        try:
-            await call.begin(XML)
-            await call.write(first)
-            async for piece in pieces:
-                await call.write(piece)
-        except (ClientError, ConfigError, ConnectionError, QueryError):
-            call.abort()
-    return call.stream
+    return await download(call, XML, camt053(call.client, account, await _period(call, query)))
+
+
+@route("GET", "/v1/accounts/{id}/statement.csv", gives=CSV)
+async def get_statement_csv(call: Call, query: Between) -> web.StreamResponse:
+    """Get an account's whole statement as CSV.
+
+    If the cluster fails on the way, the connection is cut.
+    """
+    account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
+    whole = await statement.AsyncStatement.open(call.client, account, await _period(call, query))
+    decimals = decimals_of(account.currency, await units_for(call.client, [account.currency]))
+
+    async def pieces() -> AsyncGenerator[bytes]:
+        yield encoded([LINE_COLUMNS])
+        async for lines in whole.pages():
+            yield encoded(line_cells(line, whole.period, decimals) for line in lines)
+        whole.check_total()
+
+    return await download(call, CSV, pieces())

@@ -14,7 +14,7 @@ from raftpay.app.periods import Period
 from raftpay.app.statement import AsyncStatement, Line, Reading
 from raftpay.app.units import units_for
 from raftpay.client import AsyncClient
-from raftpay.errors import ConfigError, QueryError
+from raftpay.errors import ConfigError
 from raftpay.ledger import REFERENCE_LENGTH_MAX, AccountRecord, TransferFlag, TransferRecord
 from raftpay.money.units import NO_UNITS, Units
 from raftpay.payments.ids import digest
@@ -39,20 +39,19 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
     yield camt_head(found, units).encode()
     async for lines in found.pages():
         yield camt_entries(lines, period, units).encode()
-    if found.difference() != (0, 0):
-        raise QueryError(f"the statement of {account.id} does not add up: ask again, then run `raftpay check --deep`")
+    found.check_total()
     yield TAIL.encode()
 
 
 def camt_head(found: Reading, units: Units = NO_UNITS) -> str:
-    """An open period runs from the opening of the account, and until now.
+    """An open period runs from the opening of the account, and until now. Value dates may be earlier: from 1970.
 
     Raises ConfigError if ISO 20022 cannot express the currency or a balance.
     """
     account, period, now_ns = found.account, found.period, time.time_ns()
     last = min(period.last, max(now_ns, found.closing.timestamp))
     opening, closing = (
-        (min(period.first or account.created_at, last), found.opening.balance),
+        (min(period.first if period.days else period.first or account.created_at, last), found.opening.balance),
         (last, found.closing.balance),
     )
     currency, begin, end = account.currency, period.local(opening[0]), period.local(last)
@@ -60,7 +59,8 @@ def camt_head(found: Reading, units: Units = NO_UNITS) -> str:
         raise ConfigError(f"{account.id} is in {currency}, and camt.053 needs a currency of three letters: use CSV")
     if units.get(currency, 0) > _DECIMALS_MAX:
         raise ConfigError(f"{currency} has {units[currency]} decimals, and camt.053 at most {_DECIMALS_MAX}: use CSV")
-    own_id, created = digest(f"{account.id} {opening} {closing}"), f"<CreDtTm>{time_text(now_ns)}</CreDtTm>"
+    own_id = digest(f"{account.id} {opening} {closing}{' by value' if period.days else ''}")
+    created = f"<CreDtTm>{time_text(now_ns)}</CreDtTm>"
     return (
         f"{values.opening('camt.053.001.08')}<BkToCstmrStmt>\n<GrpHdr><MsgId>{own_id}</MsgId>{created}</GrpHdr>\n"
         f"<Stmt><Id>{own_id}</Id>{created}\n"
@@ -71,13 +71,13 @@ def camt_head(found: Reading, units: Units = NO_UNITS) -> str:
 
 
 def camt_entries(lines: list[Line], period: Period = _ALWAYS, units: Units = NO_UNITS) -> str:
-    return "".join(
-        _entry(line.transfer, period.local(line.transfer.timestamp), units, is_debit=line.is_debit) for line in lines
-    )
+    return "".join(_entry(line.transfer, period, units, is_debit=line.is_debit) for line in lines)
 
 
-def _entry(transfer: TransferRecord, time: str, units: Units, *, is_debit: bool) -> str:
+def _entry(transfer: TransferRecord, period: Period, units: Units, *, is_debit: bool) -> str:
     """Raises ConfigError if ISO 20022 cannot express the amount."""
+    time = period.local(transfer.timestamp)
+    day = period.value_date(transfer) or time[:10]
     amount = _amount(transfer.amount, transfer.currency, units, is_debit=is_debit)
     is_reversal, metadata = transfer.flags & TransferFlag.REVERSAL, transfer.metadata
     # A reversal is shown as its original was made: who paid stays the debtor.
@@ -90,7 +90,7 @@ def _entry(transfer: TransferRecord, time: str, units: Units, *, is_debit: bool)
     reason = metadata.get(values.RETURN_REASON, "") if is_reversal else ""
     return (
         f"<Ntry>{amount}{'<RvslInd>true</RvslInd>' if is_reversal else ''}<Sts><Cd>BOOK</Cd></Sts>"
-        f"<BookgDt><DtTm>{time}</DtTm></BookgDt><ValDt><Dt>{time[:10]}</Dt></ValDt>{own}\n"
+        f"<BookgDt><DtTm>{time}</DtTm></BookgDt><ValDt><Dt>{day}</Dt></ValDt>{own}\n"
         f"  <BkTxCd><Domn><Cd>PMNT</Cd><Fmly><Cd>{family}</Cd>"
         f"<SubFmlyCd>{'RRTN' if is_reversal else 'BOOK'}</SubFmlyCd></Fmly></Domn></BkTxCd>\n"
         f"  <NtryDtls><TxDtls><Refs>{own}"

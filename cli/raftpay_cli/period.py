@@ -1,0 +1,95 @@
+"""`raftpay period …`: the lock on past days, and where the ledger's days end."""
+
+import re
+from calendar import monthrange
+from datetime import timedelta, timezone
+
+import click
+import msgspec
+
+from raftpay.app.periods import day_of
+from raftpay.errors import ConfigError
+from raftpay.ledger import PeriodLock
+from raftpay_cli.command import Group, pass_settings
+from raftpay_cli.exits import ExitCode
+from raftpay_cli.ledger import open_client
+from raftpay_cli.output import emit
+from raftpay_cli.periods import as_options
+from raftpay_cli.settings import Settings
+
+
+@click.group(cls=Group)
+def period() -> None:
+    """Close past days, so that their figures never change."""
+
+
+@period.command("show")
+@pass_settings
+def show(settings: Settings) -> int:
+    """Show the last closed day."""
+    with open_client(settings, follows_switch=True) as client:
+        return _tell(settings, client.period())
+
+
+@period.command("close")
+@click.argument("day")
+@click.option("--confirm", metavar="DAY", help="The same day again. Without it nothing is closed.")
+@click.option("--mid-month", is_flag=True, help="Needed unless DAY is the last of its month.")
+@pass_settings
+def close(settings: Settings, day: str, confirm: str | None, mid_month: bool) -> int:
+    """Close all days up to and including DAY, which must be over. This cannot be undone.
+
+    \b
+    raftpay period close 2026-01-31 --confirm 2026-01-31
+
+    From then on the ledger refuses transfers with such a value date, and imports of such days. Needs the role
+    controller.
+    """
+    with as_options(day="DAY"):
+        through, again = day_of(day, "day"), None if confirm is None else day_of(confirm, "confirm")
+    with open_client(settings, follows_switch=True) as client:
+        lock = client.period()
+        if (closed := lock.closed_through) and through <= closed:
+            return _tell(settings, lock)
+        if again is None:
+            days = f"the {(through - closed).days} days from {closed + timedelta(1)}" if closed else "all days"
+            more = "" if mid_month or through.day == monthrange(through.year, through.month)[1] else " --mid-month"
+            raise ConfigError(
+                f"nothing was closed. This would close {days} through {through:%A, %d %B %Y}, in {_zone(lock)}, for "
+                f"good. If that is right, add --confirm {through}{more}"
+            )
+        client.close_period(through, confirm=again, mid_month=mid_month)
+        settings.settle(_sentence(lock := PeriodLock(through, lock.offset_minutes)))
+    return _tell(settings, lock)
+
+
+# Otherwise -05:00 would be taken for an option.
+@period.command("offset", context_settings={"ignore_unknown_options": True})
+@click.argument("offset")
+@pass_settings
+def set_offset(settings: Settings, offset: str) -> int:
+    """Let the ledger's days end at midnight of a fixed OFFSET from UTC, such as +01:00.
+
+    It decides the value date of transfers that have none, past ones too. Closing the first period fixes it. Needs the
+    role controller.
+    """
+    if (found := re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", offset)) is None:
+        raise click.BadParameter(f"found {offset!r}, expected one like +01:00 or -05:00", param_hint="OFFSET")
+    with open_client(settings, follows_switch=True) as client:
+        client.set_day_offset(int(f"{found[1]}1") * (60 * int(found[2]) + int(found[3])))
+        settings.settle(f"Days end at midnight UTC{offset}.")
+        return _tell(settings, client.period())
+
+
+def _tell(settings: Settings, lock: PeriodLock) -> int:
+    emit(msgspec.to_builtins(lock), is_json=settings.is_json, table=lambda: [_sentence(lock)])
+    return ExitCode.OK
+
+
+def _sentence(lock: PeriodLock) -> str:
+    closed = f"Closed through {lock.closed_through}." if lock.closed_through else "No period is closed."
+    return f"{closed} Days end at midnight {_zone(lock)}."
+
+
+def _zone(lock: PeriodLock) -> timezone:
+    return timezone(timedelta(minutes=lock.offset_minutes))

@@ -1,0 +1,118 @@
+"""Sums by prefix, and the lock that keeps those of past days from changing."""
+
+from collections.abc import AsyncGenerator
+from datetime import date
+from typing import Annotated, Final
+
+from aiohttp import web
+from msgspec import Meta, Struct
+from msgspec.structs import astuple, replace
+
+from raftpay.app.periods import sums_as_of
+from raftpay.app.units import units_for
+from raftpay.app.views import BalanceView, Timestamp
+from raftpay.errors import ClientError
+from raftpay.gateway.asked import Asked
+from raftpay.gateway.downloads import CSV, download
+from raftpay.gateway.fields import ByDate, Cursor, Limit, When
+from raftpay.gateway.problems import problem
+from raftpay.gateway.routes import Call, route
+from raftpay.ledger import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
+from raftpay.money.units import decimals_of
+from raftpay.payments.report_csv import GROUP_COLUMNS, encoded, group_cells
+from raftpay.times import timestamp_of
+
+# What a download has in memory. Each page is a pass over all accounts.
+_GROUPS_PER_PAGE: Final = 8190
+
+
+class Sums(Asked, frozen=True):
+    prefix: Annotated[str, Meta(max_length=ID_LENGTH_MAX, description="Of the accounts' ids.")] = ""
+    depth: Annotated[
+        int, Meta(ge=0, le=ID_LENGTH_MAX, description="Group by so many parts of the id, split at colons.")
+    ] = 0
+    at: When = ""
+    by: ByDate = "booking"
+    position: Annotated[str, Meta(description="Of an earlier answer, to read the same state of the ledger.")] = ""
+
+    def query(self, limit: int, cursor: str = "") -> BalancesQuery:
+        asked = BalancesQuery(self.prefix, self.depth, position=self.position, limit=limit, cursor=cursor)
+        return sums_as_of(asked, self.at or None, by_value=self.by == "value")
+
+
+class PagedSums(Sums, frozen=True):
+    limit: Annotated[Limit, Meta(description="Groups in a page, at most. Each has an item for each currency.")] = 100
+    cursor: Cursor = ""
+
+
+class GroupView(BalanceView, gc=False):
+    group: Annotated[str, Meta(description="What the ids begin with, or the whole id of one account.")]
+    accounts: int
+
+
+class BalancesPage(Struct):
+    items: list[GroupView]
+    next: Annotated[str | None, Meta(description="The `cursor` of the next page; null at the end.")]
+    position: Annotated[str, Meta(description="Names the state of the ledger that was read.")]
+    time: Annotated[Timestamp, Meta(description="Of the ledger's last entry in that state.")]
+
+
+class PeriodEnd(Asked, frozen=True):
+    through: Annotated[date, Meta(description="The last day to close. It must be over.")]
+    confirm: Annotated[date, Meta(description="The same day again, because this cannot be undone.")]
+    mid_month: Annotated[bool, Meta(description="Needed unless it is the last day of a month.")] = False
+
+
+def _view(line: GroupTotals, decimals: int) -> GroupView:
+    balance, dp, d, cp, c = map(str, (line.balance, *astuple(line)[-4:]))
+    return GroupView(balance, dp, d, cp, c, line.currency, decimals, line.group, line.accounts)
+
+
+@route("GET", "/v1/balances")
+async def get_balances(call: Call, query: PagedSums) -> BalancesPage:
+    """Sum the accounts of a prefix, now or at a past time.
+
+    All pages are of one instant. A date in `at` means its end. A token that is limited to some accounts must give their
+    `prefix`. If no account matches, there are no items.
+    """
+    sheet = await call.client.balances(query.query(query.limit, query.cursor))
+    units = await units_for(call.client, [line.currency for line in sheet.items])
+    items = [_view(line, decimals_of(line.currency, units)) for line in sheet.items]
+    return BalancesPage(items, sheet.cursor or None, sheet.position, timestamp_of(sheet.time))
+
+
+@route("GET", "/v1/balances.csv", gives=CSV)
+async def get_balances_csv(call: Call, query: Sums) -> web.StreamResponse:
+    """Get all sums of a prefix as CSV.
+
+    If the cluster fails on the way, the connection is cut.
+    """
+
+    async def pieces(asked: BalancesQuery) -> AsyncGenerator[bytes]:
+        head = encoded([GROUP_COLUMNS])
+        while head or asked.cursor:
+            sheet = await call.client.balances(asked)
+            units = await units_for(call.client, [line.currency for line in sheet.items])
+            yield head + encoded(group_cells(line, decimals_of(line.currency, units)) for line in sheet.items)
+            head, asked = b"", replace(asked, cursor=sheet.cursor)
+
+    return await download(call, CSV, pieces(query.query(_GROUPS_PER_PAGE)))
+
+
+@route("GET", "/v1/period")
+async def get_period(call: Call) -> PeriodLock:
+    """Get the last closed day."""
+    return await call.client.period()
+
+
+@route("POST", "/v1/period/close", roles=("controller",))
+async def close_period(call: Call, body: PeriodEnd) -> PeriodLock:
+    """Close all days up to one, for good.
+
+    Transfers with such a value date are then refused. Safe to repeat.
+    """
+    await call.client.close_period(body.through, confirm=body.confirm, mid_month=body.mid_month)
+    try:
+        return await call.client.period()
+    except ClientError as error:
+        raise problem("outcome_unknown", f"it is closed, but the lock cannot be read back: {error}") from error

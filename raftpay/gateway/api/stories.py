@@ -1,0 +1,45 @@
+"""What became of one payment."""
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from raftpay.app.units import views_of
+from raftpay.app.views import TransferView
+from raftpay.errors import Rejected
+from raftpay.gateway.asked import found
+from raftpay.gateway.routes import Call, route
+from raftpay.ledger import CreateTransferResult
+from raftpay.ledger.reports import RELATED_MAX
+
+
+class Declined(Struct):
+    result: str
+    sentence: str
+    iso_reason: str | None
+
+
+class Story(Struct):
+    items: Annotated[list[TransferView], Meta(description="The oldest first.")]
+    is_complete: Annotated[bool, Meta(description=f"False if there may be more: it ends after {RELATED_MAX} items.")]
+    declined: Annotated[Declined | None, Meta(description="Why the ledger refused this id. There are no items then.")]
+
+
+@route("GET", "/v1/transfers/{id}/story")
+async def get_story(call: Call) -> Story:
+    """Get a payment from its hold to its refunds, or why it was declined.
+
+    The id may be that of any of its steps, or of a declined transaction. A refusal is known if it spent its id.
+    """
+    try:
+        records = await call.client.related_transfers(call.id)
+        is_complete = len(records) < RELATED_MAX
+    except Rejected as error:
+        if error.code != "unsupported":
+            raise
+        records, is_complete = [one for one in await call.client.lookup_transfers([call.id]) if one], False
+    if records:
+        return Story(await views_of(call.client, TransferView.of, records), is_complete, None)
+    (number,) = await call.client.lookup_refusals([call.id])
+    result = CreateTransferResult(found([number or None], "transfer", call.id))
+    return Story([], is_complete=True, declined=Declined(result.wire_name, result.sentence, result.iso_reason or None))

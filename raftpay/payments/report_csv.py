@@ -1,0 +1,48 @@
+"""Statements and sums as CSV, the same from the command line and over HTTP. Amounts have their currency's decimals."""
+
+import io
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from raftpay import money
+from raftpay.app.periods import Period
+from raftpay.app.statement import Line
+from raftpay.ledger import GroupTotals
+from raftpay.payments.csv_out import Writer
+from raftpay.payments.iso20022.values import END_TO_END_ID, time_text
+
+# From id to reference they are those of a file for `raftpay pay`.
+LINE_COLUMNS: Final = (
+    *("time", "id", "debit_account", "credit_account", "amount", "currency", "code", "reference"),
+    *("kind", "change", "balance", END_TO_END_ID, "metadata", "value_date"),
+)
+SUMS: Final = ("balance", "debits_posted", "credits_posted", "debits_pending", "credits_pending")
+GROUP_COLUMNS: Final = ("group", "currency", "accounts", *SUMS)
+
+
+def line_cells(line: Line, period: Period, decimals: int) -> tuple[object, ...]:
+    transfer, currency = line.transfer, line.transfer.currency
+    amount, change, balance = (
+        money.format(minor, currency, exponent=decimals) for minor in (transfer.amount, line.change, line.balance)
+    )
+    return (
+        *(time_text(transfer.timestamp), transfer.id, transfer.debit_account, transfer.credit_account),
+        *(amount, currency, transfer.code, transfer.reference, line.kind, change, balance),
+        *(transfer.metadata.get(END_TO_END_ID, ""), pairs_text(transfer.metadata), period.value_date(transfer)),
+    )
+
+
+def group_cells(line: GroupTotals, decimals: int) -> tuple[str, ...]:
+    figures = (money.format(getattr(line, name), line.currency, exponent=decimals) for name in SUMS)
+    return line.group, line.currency, str(line.accounts), *figures
+
+
+def pairs_text(metadata: dict[str, str]) -> str:
+    return msgspec.json.encode(metadata).decode() if metadata else ""
+
+
+def encoded(rows: Iterable[Iterable[object]]) -> bytes:
+    Writer(text := io.StringIO(newline="")).writerows(rows)
+    return text.getvalue().encode()

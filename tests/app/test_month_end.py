@@ -1,0 +1,122 @@
+"""Sums, statements by value date and the period lock give the same in Python, over HTTP and on the command line."""
+
+import csv
+from datetime import date
+
+import pytest
+
+from raftpay import Account, BalancesQuery, PeriodLock, Transfer, TransferFlag
+from raftpay.app.sending import send
+from raftpay.times import parse_time
+from tests.cli.test_ledger_commands import answer, raftpay
+
+MARCH = date(2024, 3, 31)
+QUERY, WORDS = "from=2024-03-01&to=2024-03-31&by=value", ("--from=2024-03-01", "--to=2024-03-31", "--by=value")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def ledger(client):
+    """Days end an hour before they do in UTC. Two transfers of today belong to February and March."""
+    names = ("bank", "c:ann", "c:bob", "=1+1")
+    events = [Account(name, "EUR", flags=8, timestamp=n) for n, name in enumerate(names, 1)]
+    for id_, amount, time in (
+        ("first", 100, "02-29T23:30"),
+        ("last", 200, "03-31T22:30"),
+        ("april", 400, "03-31T23:30"),
+    ):
+        at = parse_time(f"2024-{time}").start
+        events.append(Transfer(id_, "bank", "c:ann", amount, flags=TransferFlag.IMPORTED, timestamp=at))
+    events.append(Transfer("fee", "c:ann", "bank", 10, value_date=date(2024, 3, 15)))
+    events.append(Transfer("bonus", "bank", "c:ann", 1000, value_date=date(2024, 2, 1)))
+    client.set_day_offset(60)
+    assert all(outcome for _, outcome in send(client, events))
+
+
+def test_sums_by_booking_and_by_value(client, web, cluster):
+    for by, balance in (("booking", 700), ("value", 1290)):
+        query, words = f"prefix=c:&at={MARCH}&by={by}", ("balances", "c:", f"--at={MARCH}", f"--by={by}")
+        (line,) = web.get(f"/v1/balances?{query}")["items"]
+
+        assert (line["group"], line["accounts"], line["balance"]) == ("c:", 2, str(balance))
+        assert answer(*words)["balances"][0]["balance"] == balance
+        assert f"{balance / 100:.2f}" in raftpay(*words).stdout
+    for address in cluster.addresses:
+        assert client.balances(BalancesQuery("c:", value_date=MARCH), address=address).items[0].balance == 1290
+
+
+def test_pages_and_files_are_of_one_instant(web):
+    first, file = web.get("/v1/balances?depth=2&limit=2"), raftpay("balances", "--depth=2", "--format=csv").stdout
+    assert web.pay("between", "bank", "c:bob", 5).status == 201
+    second = web.get(f"/v1/balances?depth=2&limit=2&cursor={first['next']}")
+
+    assert [line["balance"] for line in first["items"] + second["items"]] == ["0", "-1690", "1690", "0"]
+    assert second["next"] is None
+    assert web("GET", f"/v1/balances.csv?depth=2&position={first['position']}").data.decode().split() == file.split()
+    assert file.split()[1] == "'=1+1,EUR,1,0.00,0.00,0.00,0.00,0.00"
+
+
+@pytest.mark.parametrize(
+    "query",
+    ["depth=-1", "at=soon", "by=value&at=2024-03-31T12:00", "by=value&at=2024-03-31Z", "cursor=x", "position=x"],
+)
+def test_a_bad_query_is_explained(query, web):
+    reply = web("GET", f"/v1/balances?{query}")
+
+    assert reply.status in (400, 422)
+    assert query.rpartition("&")[2].partition("=")[0] in reply["detail"]
+
+
+def test_a_statement_by_value_date(web):
+    expected = [("first", "2024-03-01", 1100), ("fee", "2024-03-15", 1090), ("last", "2024-03-31", 1290)]
+    items, page = [], {"next": ""}
+    while page["next"] is not None:
+        page = web.get(f"/v1/accounts/c:ann/statement?{QUERY}&limit=1&cursor={page['next']}")
+        items += page["items"]
+    file = raftpay("statement", "c:ann", *WORDS, "--format=csv").stdout.splitlines()
+
+    assert (page["opening_balance"], page["closing_balance"]) == ("1000", "1290")
+    for lines in (items, answer("statement", "c:ann", *WORDS)["lines"]):
+        assert [(one["transfer"]["id"], one["value_date"], int(one["balance"])) for one in lines] == expected
+    assert [(one["id"], one["value_date"]) for one in csv.DictReader(file)] == [one[:2] for one in expected]
+    assert web("GET", f"/v1/accounts/c:ann/statement.csv?{QUERY}").data.decode().splitlines() == file
+    assert "\n2024-03-15 " in raftpay("statement", "c:ann", *WORDS).stdout
+    assert "(value date 2024-03-15)" in raftpay("statement", "c:ann").stdout
+    assert answer("statement", "c:ann", "--by=value")["lines"][0]["transfer"]["id"] == "bonus"
+
+
+@pytest.mark.long
+def test_camt053_has_both_dates(web):
+    from tests.payments.iso20022.messages import valid  # noqa: PLC0415 - only long tests have its packages
+
+    printed = raftpay("statement", "c:ann", *WORDS, "--format=camt.053").stdout.encode()
+    for root in map(valid, (web("GET", f"/v1/accounts/c:ann/camt053?{QUERY}").data, printed)):
+        assert [one.text for one in root.iterfind(".//ValDt/Dt")] == ["2024-03-01", "2024-03-15", "2024-03-31"]
+        assert [one.text for one in root.iterfind(".//Bal/Amt")] == ["10.00", "12.90"]
+        assert root.findall(".//BookgDt/DtTm")[1].text > "2025"
+        assert root.findtext(".//ToDtTm") == "2024-03-31T23:59:59+01:00"
+    assert valid(web("GET", "/v1/accounts/c:ann/camt053").data).findall(".//ValDt/Dt")[3].text == "2024-03-15"
+
+
+def test_a_period_is_closed_only_on_purpose(client, web):
+    for through, confirm in (("2024-03-31", "2024-05-31"), ("2024-03-13", "2024-03-13"), ("2124-03-31", "2124-03-31")):
+        assert web("POST", "/v1/period/close", {"through": through, "confirm": confirm}).status == 422
+        assert "Nothing was closed" in raftpay("period", "close", through, "--confirm", confirm).stderr
+    assert "Sunday, 31 March 2024" in raftpay("period", "close", "2024-03-31").stderr
+    assert client.period() == PeriodLock(None, 60)
+
+    assert answer("period", "close", "2024-02-29", "--confirm=2024-02-29")["closed_through"] == "2024-02-29"
+    for day in ("2024-03-31", "2024-03-31", "2024-01-31"):
+        assert web("POST", "/v1/period/close", {"through": day, "confirm": day})["closed_through"] == "2024-03-31"
+
+    assert web.get("/v1/period") == answer("period", "show") == {"closed_through": "2024-03-31", "offset_minutes": 60}
+    assert client.create_transfer(Transfer("late", "bank", "c:ann", 1, value_date=MARCH)).result.name == "PERIOD_CLOSED"
+    assert sum("close_period" in change.act for change in client.changes(follow=False)) == 2
+    assert "would change its figures" in raftpay("period", "offset", "-05:00").stderr
+
+
+def test_a_story_tells_why_a_payment_was_declined(web):
+    web.pay("declined", "bank", "nobody", 1)
+
+    assert web.get("/v1/transfers/declined/story")["declined"]["result"] == "credit_account_not_found"
+    assert [one["id"] for one in web.get("/v1/transfers/fee/story")["items"]] == ["fee"]
+    assert web("GET", "/v1/transfers/never/story").status == 404
