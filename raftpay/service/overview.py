@@ -52,6 +52,7 @@ class Overview:
         call.answer(
             Welcome(
                 **asdict(replace(described(epoch), is_open=epoch.is_open and standing != "leaderless")),
+                roles=tuple(sorted({operation.role.value for operation in call.caller.operations})),
                 standing=standing,
                 founding_id=self._raft.founding_id,
                 ancestors=self._ancestors(),

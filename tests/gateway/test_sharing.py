@@ -30,7 +30,12 @@ def limited(cluster, **limits):
     with in_thread(options) as web, contextlib.ExitStack() as stack:
 
         def begin(line, token, more=""):
-            connection = stack.enter_context(socket.create_connection(web.address, timeout=60))
+            connection = stack.enter_context(socket.socket())
+            # Otherwise the kernel takes megabytes of a reply that nobody reads.
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1000)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+            connection.settimeout(60)
+            connection.connect(web.address)
             connection.sendall(f"{line} HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token}\r\n{more}\r\n".encode())
             return int(connection.recv(12)[9:])
 
@@ -40,6 +45,7 @@ def limited(cluster, **limits):
 def test_stalled_uploads_need_the_role_and_use_up_only_their_own_share(secure_cluster, admin):
     hog, till = (admin.add_access(name, Role.PAYER) for name in ("uploader", "till"))
     with limited(secure_cluster, held_bytes_max=3000) as (web, begin):
+        assert begin("PUT /v1/transfers/x", admin.add_access("watch", Role.MONITOR), UPLOAD) == 403
         assert [begin("PUT /v1/transfers/x", hog, UPLOAD) for _ in range(4)] == [100, 100, 100, 503]
 
         assert replace(web, token=till).make("/v1/accounts/till", currency="EUR")
@@ -47,11 +53,10 @@ def test_stalled_uploads_need_the_role_and_use_up_only_their_own_share(secure_cl
 
 def test_unread_replies_use_up_only_their_own_share(secure_cluster, admin):
     hog, other = (admin.add_access(name, Role.READER) for name in ("idler", "other"))
-    # Two bytes each in JSON, so that the page is more than the sockets take.
     metadata = {str(key): '"' * 250 for key in range(15)}
-    assert admin.create_accounts([Account(f"wide{n}", "EUR", metadata=metadata) for n in range(1000)])
+    assert admin.create_accounts([Account(f"wide{n}", "EUR", metadata=metadata) for n in range(200)])
     page = "GET /v1/accounts?prefix=wide&limit=1000"
-    with limited(secure_cluster, held_bytes_max=1_000_000) as (_, begin):
+    with limited(secure_cluster, held_bytes_max=700_000) as (_, begin):
         assert [begin(page, token) for token in (hog, hog, other)] == [200, 503, 200]
 
 
