@@ -26,7 +26,7 @@ def try_send(connection: Connection | None, effort: Effort, params: Params, on_e
     if connection is None:
         return None
     try:
-        number = connection.request(effort.method, params, on_ending)
+        number = connection.request(effort.method_for(connection.epoch), params, on_ending)
     except ConnectionError:
         return None
     effort.sent()

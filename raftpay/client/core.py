@@ -177,7 +177,9 @@ class Core:
         read: Read | None = None,
         address: str | None = None,
         deadline_s: float | None = None,
+        variant: tuple[str, msgspec.msgpack.Decoder[Reply]] | None = None,
     ) -> Reply:
+        """variant: the method for nodes that know it, and a decoder for the replies to both."""
         session = self._open_session()
         read = self._read if read is None else read
         if isinstance(request, Question):
@@ -192,6 +194,7 @@ class Core:
             operation.name, operation.kind, self._router, wants_leader=wants_leader, aimed=check_address(address)
         )
         effort.is_local = read == "local"
+        effort.faster_method, decoder = variant or ("", operation.reply_decoder)
         # Whoever gives one address means that node, or a proxy.
         has_choice = address is None and len(self._addresses) > 1 and deadline_s >= DEADLINE_S_MIN
         is_spread = isinstance(operation, Scan) and wants_leader and has_choice
@@ -207,7 +210,7 @@ class Core:
                 if is_spread:
                     # Only now, so that a program with a single query connects to a single node.
                     session.neighbours.look(for_followers=True)
-            answer = decode_value(operation.reply_decoder, response.result)
+            answer = decode_value(decoder, response.result)
         except TimeoutError:
             raise effort.out_of_time(deadline_s) from None
         except ProtocolError as error:

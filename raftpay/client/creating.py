@@ -167,6 +167,7 @@ async def add_reasons(
     clock = asyncio.get_running_loop().time
     ends_s = clock() + left_s
     spent = [place for place, number in enumerate(outcomes.numbers) if number == CreateTransferResult.ID_ALREADY_FAILED]
+    spent = [place for place in spent if place not in outcomes._reasons]
     with contextlib.suppress(ClientError):
         for first in range(0, len(spent), QUERY_LIMIT_MAX):
             places = spent[first : first + QUERY_LIMIT_MAX]

@@ -69,7 +69,7 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
             return [self[position] for position in range(*index.indices(len(self)))]
         result, receipt = TRANSFER_RESULTS.members[self.numbers[index]], self._receipts[index]
         is_retry = result is CreateTransferResult.ID_ALREADY_FAILED
-        return TransactionOutcome(
+        return self._outcome(
             result,
             receipt.timestamp,
             TRANSFER_RESULTS.refusal_of(receipt.reason) if is_retry else None,
@@ -78,6 +78,9 @@ class TransactionOutcomes(Outcomes[CreateTransferResult]):
             receipt.leg,
             receipt.condition,
         )
+
+    def _outcome(self, *fields: Any) -> TransactionOutcome:  # Any: its fields
+        return TransactionOutcome(*fields)
 
     def __iter__(self) -> Iterator[TransactionOutcome]:
         return (self[position] for position in range(len(self)))

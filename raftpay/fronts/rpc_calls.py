@@ -14,7 +14,9 @@ from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.ledger.types import Unsigned
 from raftpay.operations import OPERATIONS, Operation
+from raftpay.operations.echoes import ECHOED, SUFFIX
 from raftpay.service.calls import METHOD_NOT_FOUND, TOO_LARGE, Call, Outlet
+from raftpay.service.echoes import Echoing
 from raftpay.service.requests import CheckedRequest, word_complaint
 from raftpay.service.service import ENTRIES
 from raftpay.wire.rpc import RpcRequest, array_length, encode_error, encode_response
@@ -74,9 +76,11 @@ class RpcCall:
         self.outlet.send(response)
 
 
-def begin_request(begin: Begin, call: RpcCall, request: RpcRequest) -> None:
+def begin_request(begin: Begin, call: Call, request: RpcRequest) -> None:
     """Pass a client's request to the service."""
     operation = OPERATIONS.get(request.method)
+    if operation is None and (method := request.method.removesuffix(SUFFIX)) in ECHOED:
+        operation, call = OPERATIONS[method], Echoing(call)
     if operation is None:
         call.refuse(METHOD_NOT_FOUND, f"there is no method {request.method!r}; there are {', '.join(OPERATIONS)}")
     elif check := ENTRIES[operation].check:

@@ -56,35 +56,32 @@ def found(records: list[Record | None], what: str, id_: str) -> Record:
     return records[0]
 
 
-async def read_back(lookup: Awaitable[list[Record | None]]) -> Record:
-    """The record of an event that is in effect. The outcome alone has neither the amount moved nor the first time."""
+async def read_back(
+    call: Call, look_up: Callable[[list[str]], Awaitable[list[units.Record | None]]], id_: str
+) -> tuple[units.Record, Units]:
+    """The record of an event that is in effect, with its units, if the node has sent no echo."""
     try:
-        (record,) = await lookup
+        (record,) = await look_up([id_])
+        if record is None:
+            raise _unread("it was not found")
+        return await shown(call, lambda record, known: (record, known), record)
     except ClientError as error:
         raise _unread(error.args[0]) from error
-    if record is None:
-        raise _unread("it was not found")
-    return record
 
 
 async def shown(call: Call, view: Callable[[units.Record, Units], units.View], record: units.Record) -> units.View:
     """The reply about one record, with the decimals of its unit."""
-    try:
-        return (await units.views_of(call.client, view, [record]))[0]
-    except ClientError as error:
-        if call.request.method in ("GET", "HEAD"):
-            raise
-        raise _unread(error.args[0]) from error
+    return (await units.views_of(call.client, view, [record]))[0]
 
 
 def judge(call: Call, outcome: Outcome[Result]) -> None:
     """Sets the status of a reply to a creation, or raises its refusal."""
-    if not outcome.is_ok:
-        raise ProblemError(refusal(outcome.result, reason=outcome.reason))
     if outcome.result.wire_name == "created":
         call.status = 201
-    else:
+    elif outcome.is_ok:
         call.headers[REPLAYED] = "true"
+    else:
+        raise ProblemError(refusal(outcome.result, reason=outcome.reason))
 
 
 def _unread(why: object) -> ProblemError:

@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from raftpay.client import AsyncClient
-from raftpay.client.lanes import GatheringLane
+from raftpay.client.echoes import EchoClient
 from raftpay.client.live import Clusters, standing_of
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.logins import Logins
@@ -39,7 +38,7 @@ class Admission:
     def __init__(self, lineage: int) -> None:
         self.lineage, self._epoch_number = lineage, 0
 
-    async def look(self, reader: AsyncClient) -> int:
+    async def look(self, reader: EchoClient) -> int:
         """Follows `raftpay admit`, and returns the lineage. Raises ClientError."""
         status = await reader.status()
         if status.epoch.is_admitted is False and not status.is_ready and status.leader_address:
@@ -57,10 +56,10 @@ class Clients:
     def __init__(self, addresses: Sequence[str], nodes_ca: Path | None, limits: Limits) -> None:
         self._addresses, self._nodes_ca, self._limits = addresses, nodes_ca, limits
         # By token and lineage (None for reading), the least recently used first.
-        self._clients: OrderedDict[tuple[str, int | None], AsyncClient] = OrderedDict()
+        self._clients: OrderedDict[tuple[str, int | None], EchoClient] = OrderedDict()
         # The requests in progress on each, and those that are to be closed after their last.
-        self._uses: dict[AsyncClient, int] = {}
-        self._dropped: set[AsyncClient] = set()
+        self._uses: dict[EchoClient, int] = {}
+        self._dropped: set[EchoClient] = set()
         self._closing: set[asyncio.Task[None]] = set()
         # A new client must find the nodes, even if all that the gateway began with have been replaced.
         self._clusters = Clusters()
@@ -68,18 +67,18 @@ class Clients:
         if nodes_ca is None:
             self.logins.accepted.add("")
 
-    def try_get(self, token: str, lineage: int | None) -> AsyncClient | None:
+    def try_get(self, token: str, lineage: int | None) -> EchoClient | None:
         """The client that `reader` or `writer` has returned before, if it is still there."""
         client = self._clients.get((token, lineage))
         if client is not None:
             self._clients.move_to_end((token, lineage))
         return client
 
-    def reader(self, token: str) -> AsyncClient:
+    def reader(self, token: str) -> EchoClient:
         """token: one that `logins` has accepted."""
         return self.try_get(token, None) or self._keep(token, None, self._new(token, None))
 
-    async def writer(self, token: str, lineage: int, *, reader: AsyncClient) -> AsyncClient:
+    async def writer(self, token: str, lineage: int, *, reader: EchoClient) -> EchoClient:
         """Raises ProblemError or ClientError."""
         if client := self.try_get(token, lineage):
             return client
@@ -95,11 +94,11 @@ class Clients:
         for key in [key for key in self._clients if key[0] == token]:
             self._drop(self._clients.pop(key))
 
-    def hold(self, client: AsyncClient) -> None:
+    def hold(self, client: EchoClient) -> None:
         """Keeps it open until `release`."""
         self._uses[client] = self._uses.get(client, 0) + 1
 
-    def release(self, client: AsyncClient) -> None:
+    def release(self, client: EchoClient) -> None:
         self._uses[client] -= 1
         if not self._uses[client]:
             del self._uses[client]
@@ -109,7 +108,7 @@ class Clients:
     async def close(self) -> None:
         await asyncio.gather(*(client.close() for client in (*self._clients.values(), *self._dropped)), *self._closing)
 
-    def _drop(self, client: AsyncClient) -> None:
+    def _drop(self, client: EchoClient) -> None:
         if client in self._uses:
             self._dropped.add(client)
             return
@@ -129,19 +128,18 @@ class Clients:
         else:
             self._keep(token, None, client)
 
-    def _new(self, token: str, lineage: int | None) -> AsyncClient:
-        client = AsyncClient(
+    def _new(self, token: str, lineage: int | None) -> EchoClient:
+        client = EchoClient(
             self._addresses,
             deadline_s=self._limits.deadline_s,
             certificate=self._nodes_ca,
             token=token,
             lineage=lineage,
         )
-        client.transfer_creation.lane = GatheringLane
         client.known.clusters = self._clusters
         return client
 
-    def _keep(self, token: str, lineage: int | None, client: AsyncClient) -> AsyncClient:
+    def _keep(self, token: str, lineage: int | None, client: EchoClient) -> EchoClient:
         self._clients[token, lineage] = client
         own = [key for key in self._clients if key[0] == token]
         if len(own) > _OF_ONE_TOKEN_MAX:

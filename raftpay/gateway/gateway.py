@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from raftpay.client import AsyncClient
+from raftpay.client.echoes import EchoClient
 from raftpay.client.live import standing_of
 from raftpay.errors import BooksRestored, ClientError, NotCommitted, OutcomeUnknown
 from raftpay.gateway import door, reading
@@ -22,7 +22,6 @@ from raftpay.gateway.asked import Asked
 from raftpay.gateway.clients import Admission, Clients, restored
 from raftpay.gateway.doctors import Doctors
 from raftpay.gateway.feeds import Feeds
-from raftpay.gateway.foreseen import Foreseen
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.metrics import CONTENT_TYPE, RequestCounts
 from raftpay.gateway.paths import Paths, path_of
@@ -65,7 +64,7 @@ class Gateway:
         self._counts = counts or RequestCounts()
         self.options: Final = options
         self._clients = Clients(options.addresses, options.nodes_ca, options.limits)
-        self._feeds, self._doctors, self._foreseen = Feeds(), Doctors(), Foreseen()
+        self._feeds, self._doctors = Feeds(), Doctors()
         self.has_tokens: Final = options.nodes_ca is not None
         more_paths = [route.path for route in more_routes]
         self._site = Site(has_tokens=self.has_tokens, more_paths=more_paths, prefix=options.prefix)
@@ -161,7 +160,7 @@ class Gateway:
             raise problem(
                 "precondition", "found If-Match, but nothing here has an ETag: leave it out", field="If-Match"
             )
-        call = Call(request, id_, client, self._feeds, self._doctors, self._foreseen, limits, self._unread_bytes, token)
+        call = Call(request, id_, client, self._feeds, self._doctors, limits, self._unread_bytes, token)
         length = self._reserve(call, route) if "body" in route.types else 0
         clients.hold(client)
         try:
@@ -223,7 +222,7 @@ class Gateway:
         if call.client is not self._clients.try_get(token, lineage):
             self._hand(call, await self._clients.writer(token, lineage, reader=call.client))
 
-    def _hand(self, call: Call, client: AsyncClient) -> None:
+    def _hand(self, call: Call, client: EchoClient) -> None:
         self._clients.hold(client)
         self._clients.release(call.client)
         call.client = client

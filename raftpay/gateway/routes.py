@@ -14,10 +14,9 @@ from typing import Any, Final, get_type_hints
 import msgspec
 from aiohttp import web
 
-from raftpay.client import AsyncClient
+from raftpay.client.echoes import EchoClient
 from raftpay.gateway.doctors import Doctors
 from raftpay.gateway.feeds import Feeds
-from raftpay.gateway.foreseen import Foreseen
 from raftpay.gateway.limits import Limits
 from raftpay.service.shares import Shares
 
@@ -47,10 +46,9 @@ class Call(msgspec.Struct):
 
     request: web.BaseRequest
     id: str
-    client: AsyncClient
+    client: EchoClient
     feeds: Feeds
     doctors: Doctors
-    foreseen: Foreseen
     limits: Limits
     unread: Shares
     token: str

@@ -1,6 +1,6 @@
 """Units to which ISO 4217 gives no decimals, such as USDC or XAU. The ledger records theirs once, as a setting."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
 
@@ -22,8 +22,10 @@ def decimals_of(currency: str, units: Units) -> int:
     return units[currency] if currency in units else EXPONENTS.get(currency, 0)
 
 
-def units_in(settings: Mapping[str, bytes]) -> dict[str, int]:
-    return {key.removeprefix(_KIND): int(settings[key]) for key in sorted(settings) if key.startswith(_KIND)}
+def units_in(settings: Mapping[str, bytes], codes: Iterable[str] | None = None) -> dict[str, int]:
+    """codes: only these."""
+    keys = settings if codes is None else settings.keys() & {_KIND + code for code in codes}
+    return {key.removeprefix(_KIND): int(settings[key]) for key in sorted(keys) if key.startswith(_KIND)}
 
 
 def setting_of(code: str, decimals: int) -> SetSetting:

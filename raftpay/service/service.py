@@ -38,6 +38,7 @@ from raftpay.service.automation import Automation
 from raftpay.service.callers import STRANGER, TAKEN_BACK, bearer, current
 from raftpay.service.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, Refusals
 from raftpay.service.cursors import read_cursor, with_lineage
+from raftpay.service.echoes import Echoing
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.limited_writes import LimitedWrites
 from raftpay.service.lookups import LookupReply
@@ -136,6 +137,8 @@ class Service:
             if caller.accounts and (complaint := complaint_about(operation, entry.uses, request, caller.accounts)):
                 call.refuse(FORBIDDEN, refusal(caller.name, caller.accounts, complaint))
                 return
+            if isinstance(call, Echoing):
+                call.expect(request, caller.accounts, self._ledger, self.reads)
             entry.handle(self, call, request)
         except (ProtocolError, NotLeaderError, ClosedBooksError) as error:
             self._refusals.refuse(call, error)

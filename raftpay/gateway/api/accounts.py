@@ -26,6 +26,7 @@ from raftpay.gateway.problems import ProblemError, problem, problem_of, refusal
 from raftpay.gateway.routes import Call, route
 from raftpay.ledger import TIME_MAX, AccountsQuery, OperatorAction
 from raftpay.ledger.types import METADATA_PAIRS_MAX
+from raftpay.operations import AccountAct, AccountUpdate
 
 
 class NewAccount(Asked, frozen=True):
@@ -68,8 +69,9 @@ class At(Asked, frozen=True):
 @route("PUT", "/v1/accounts/{id}", creates=True)
 async def put_account(call: Call, body: NewAccount) -> AccountView:
     """Open an account."""
-    judge(call, await call.client.create_account(account_of(body.fields(id=call.id))))
-    return await shown(call, AccountView.of, await read_back(call.client.lookup_accounts([call.id])))
+    outcome, heard = await call.client.make_account(account_of(body.fields(id=call.id)))
+    judge(call, outcome)
+    return AccountView.of(*heard or await read_back(call, call.client.lookup_accounts, call.id))
 
 
 @route("GET", "/v1/accounts/{id}")
@@ -84,19 +86,20 @@ async def change_account(call: Call, body: AccountChange) -> AccountView:
 
     Metadata needs the role `payer`, the others `controller`.
     """
-    client = call.client
     if [body.frozen, body.overdraft_limit, body.metadata].count(UNSET) != 2:
         raise problem("field", "expected exactly one of frozen, overdraft_limit and metadata: send one at a time")
     if body.force and body.overdraft_limit is UNSET:
         raise problem("field", "force: found it without overdraft_limit, to which alone it applies", field="force")
+    change: AccountUpdate | AccountAct
+    if body.metadata is not UNSET:
+        change = AccountUpdate(call.id, body.metadata)
+    elif body.overdraft_limit is not UNSET:
+        action = OperatorAction.FORCE_OVERDRAFT_LIMIT if body.force else OperatorAction.SET_OVERDRAFT_LIMIT
+        change = AccountAct(action, call.id, int(body.overdraft_limit))
+    else:
+        change = AccountAct(OperatorAction.FREEZE if body.frozen else OperatorAction.UNFREEZE, call.id)
     try:
-        if body.metadata is not UNSET:
-            outcome = await client.update_account(call.id, body.metadata)
-        elif body.overdraft_limit is not UNSET:
-            action = OperatorAction.FORCE_OVERDRAFT_LIMIT if body.force else OperatorAction.SET_OVERDRAFT_LIMIT
-            outcome = await client.operate(action, call.id, int(body.overdraft_limit))
-        else:
-            outcome = await client.operate(OperatorAction.FREEZE if body.frozen else OperatorAction.UNFREEZE, call.id)
+        outcome, heard = await call.client.change_account(change)
     except OutcomeUnknown as error:
         unknown = problem_of(error)
         unknown.problem.retry = "look_first"
@@ -105,7 +108,7 @@ async def change_account(call: Call, body: AccountChange) -> AccountView:
         found([None], "account", call.id)
     if not outcome.is_ok:
         raise ProblemError(refusal(outcome.result, spends_id=False))
-    return await shown(call, AccountView.of, await read_back(client.lookup_accounts([call.id])))
+    return AccountView.of(*heard or await read_back(call, call.client.lookup_accounts, call.id))
 
 
 @route("GET", "/v1/accounts")

@@ -7,6 +7,7 @@ from msgspec import UNSET, Meta, UnsetType
 from raftpay.app.requests import transaction_of, transfer_of
 from raftpay.app.views import TransactionView
 from raftpay.client import TransactionOutcome
+from raftpay.client.echoes import heard_of
 from raftpay.client.endings import closing_legs
 from raftpay.gateway.api.transfers import Movement
 from raftpay.gateway.asked import Asked, found, judge, read_back, shown
@@ -58,10 +59,10 @@ def _bound(text: str | UnsetType) -> int | None:
 
 
 async def _make(call: Call, transaction: Transaction) -> TransactionView:
-    return await _reply(call, transaction.id, await call.client.create_transaction(transaction))
+    return await _reply(call, transaction, await call.client.create_transaction(transaction))
 
 
-async def _reply(call: Call, transaction_id: str, outcome: TransactionOutcome) -> TransactionView:
+async def _reply(call: Call, sent: Transaction, outcome: TransactionOutcome) -> TransactionView:
     try:
         judge(call, outcome)
     except ProblemError as error:
@@ -71,7 +72,8 @@ async def _reply(call: Call, transaction_id: str, outcome: TransactionOutcome) -
             # Unlike a transfer, a transaction spends its id with every refusal.
             error.problem.retry = "new_id"
         raise
-    return await shown(call, TransactionView.of, await read_back(call.client.lookup_transactions([transaction_id])))
+    heard = heard_of(sent, outcome)
+    return TransactionView.of(*heard or await read_back(call, call.client.lookup_transactions, sent.id))
 
 
 @route("PUT", "/v1/transactions/{id}", creates=True)
@@ -110,7 +112,7 @@ async def post_transaction(call: Call, key: str, body: Capture) -> TransactionVi
     """
     day, forced = body.value_date or None, "forced" in body.flags
     outcome = await call.client.post_transaction(key, call.id, body.metadata or None, value_date=day, forced=forced)
-    return await _reply(call, key, outcome)
+    return await _reply(call, Transaction(key), outcome)
 
 
 @route("POST", "/v1/transactions/{id}/void", creates=True)
@@ -119,7 +121,7 @@ async def void_transaction(call: Call, key: str, body: Reversal) -> TransactionV
 
     What it has paid or captured stays.
     """
-    return await _reply(call, key, await call.client.void_transaction(key, call.id, body.metadata or None))
+    return await _reply(call, Transaction(key), await call.client.void_transaction(key, call.id, body.metadata or None))
 
 
 @route("POST", "/v1/accounts/{id}/close", creates=True)

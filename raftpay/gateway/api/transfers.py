@@ -24,10 +24,9 @@ from raftpay.gateway.fields import (
     Whole,
 )
 from raftpay.gateway.problems import problem
-from raftpay.gateway.routes import LINEAGE, Call, route
+from raftpay.gateway.routes import Call, route
 from raftpay.ledger import (
     AccountQuery,
-    CreateTransferResult,
     HoldsQuery,
     Page,
     Transfer,
@@ -134,18 +133,9 @@ def period_of(since: str, until: str) -> Period:
 
 
 async def _make(call: Call, transfer: Transfer) -> TransferView:
-    client, lineage = call.client, call.headers[LINEAGE]
-    outcome = (await client.create_transfers([transfer]))[0]
-    if is_new := outcome.result is CreateTransferResult.CREATED:
-        call.status = 201
-    else:
-        judge(call, outcome)
-    record = call.foreseen.try_record(client, lineage, transfer, outcome.timestamp) if is_new else None
-    if record is None:
-        record = await read_back(client.lookup_transfers([transfer.id]))
-        if is_new:
-            call.foreseen.learn(client, lineage, record)
-    return await shown(call, TransferView.of, record)
+    outcome, heard = await call.client.make_transfer(transfer)
+    judge(call, outcome)
+    return TransferView.of(*heard or await read_back(call, call.client.lookup_transfers, transfer.id))
 
 
 @route("PUT", "/v1/transfers/{id}", creates=True)

@@ -161,6 +161,11 @@ class Queries:
         rows = map(accounts.rows.get, ids)
         return [None if row is None else accounts.record(row) for row in rows]
 
+    def currency_of(self, account_id: str) -> str:
+        """Of an account that exists."""
+        accounts = self._books.accounts
+        return accounts.currencies[accounts.rows[account_id]]
+
     def lookup_transfers(
         self, ids: Sequence[str], keep: Callable[[TransferRecord], TransferRecord | None] = lambda record: record
     ) -> Slices[list[TransferRecord | None]]:

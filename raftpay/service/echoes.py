@@ -1,0 +1,152 @@
+"""Adds the echo (operations/echoes.py) to the reply to a write.
+
+The write has been applied by then, so nothing here may refuse it: whatever goes wrong, the reply goes without an echo.
+"""
+
+from collections.abc import Sequence
+from typing import Final, TypeVar
+
+import msgspec
+
+from raftpay.config import MIB
+from raftpay.errors import TooLargeError
+from raftpay.ledger import (
+    Account,
+    AccountRecord,
+    CreateAccountResult,
+    CreateTransferResult,
+    Ledger,
+    OperatorResult,
+    Transaction,
+    TransactionRecord,
+    Transfer,
+    TransferRecord,
+)
+from raftpay.ledger.slices import Slices
+from raftpay.ledger.types import CALLERS_VERSION
+from raftpay.money.units import units_in
+from raftpay.operations import AccountAct, AccountUpdate
+from raftpay.operations.echoes import Echo
+from raftpay.service.calls import Call, StandIn
+from raftpay.service.own_accounts import concerns
+from raftpay.service.questions import LIGHT_ROWS_MAX
+from raftpay.service.reads import LinearizableReads
+from raftpay.service.requests import CheckedRequest
+
+# Of a request; the size also of its records.
+ROWS_MAX: Final = 2048
+SIZE_BYTES_MAX: Final = MIB
+
+Record = TypeVar("Record", AccountRecord, TransferRecord, TransactionRecord)
+_encode: Final = msgspec.msgpack.Encoder().encode
+_accounts_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Account]]).decode
+_transfers_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Transfer]]).decode
+_transactions_in: Final = msgspec.msgpack.Decoder(tuple[int, list[Transaction]]).decode
+_IN_EFFECT: Final = {int(result) for result in CreateTransferResult if result.is_ok}
+
+
+class Echoing(StandIn):
+    """Stands for a call that has asked for an echo. The service calls `expect` before it carries the request out."""
+
+    def expect(
+        self,
+        request: CheckedRequest | AccountAct | AccountUpdate,
+        prefix: str,
+        ledger: Ledger,
+        reads: LinearizableReads,
+    ) -> None:
+        """prefix: of the accounts that the caller may see."""
+        self._request, self._prefix, self._ledger, self._reads = request, prefix, ledger, reads
+        # Before the write, because the version may rise right after it.
+        self._is_signed = ledger.version_min >= CALLERS_VERSION
+        self._currencies, self._echoed_bytes = set[str](), 0
+
+    def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
+        assert isinstance(reply, tuple), "a time, the results, and for transactions the receipts"
+        self.is_open, request, numbers = False, self._request, reply[1]
+        if not isinstance(request, CheckedRequest):
+            self._look_up(reply, self._accounts([request.account_id if OperatorResult(numbers).is_ok else ""]), 1)
+        elif request.event_count > ROWS_MAX or request.size_bytes > SIZE_BYTES_MAX:
+            self._call.answer(reply)
+        elif not request.is_transfers:
+            opened = zip(_accounts_in(request.encoded)[1], map(CreateAccountResult, numbers), strict=True)
+            self._look_up(
+                reply, self._accounts([one.id if result.is_ok else "" for one, result in opened]), len(numbers)
+            )
+        else:
+            events = (_transactions_in if len(reply) > 2 else _transfers_in)(request.encoded)[1]
+            items: list[object] = list(map(self._try_currencies, events, numbers))
+            if all(items):
+                self._call.answer((*reply, self._echo(items)))
+            else:
+                self._look_up(reply, self._completed(items, events, numbers), request.event_count)
+
+    def _try_currencies(self, event: Transfer | Transaction, number: int) -> list[str] | None:
+        if number or not self._is_signed:
+            return None
+        found, currency_of = [], self._ledger.queries.currency_of
+        for leg in (event,) if isinstance(event, Transfer) else event.legs:
+            if leg.flags:
+                return None
+            found.append(currency_of(leg.debit_account))
+        self._currencies.update(found)
+        return found or None
+
+    def _look_up(self, reply: tuple[object, ...], finding: Slices[list[object]], rows: int) -> None:
+        def steps() -> Slices[None]:
+            try:
+                applied.answer((*reply, self._echo((yield from finding))))
+            except TooLargeError:
+                applied.answer(reply)
+
+        applied = _Applied(self._call, reply)
+        self._reads.submit_local(applied, steps(), is_heavy=rows > LIGHT_ROWS_MAX)
+
+    def _accounts(self, ids: list[str]) -> Slices[list[object]]:
+        items = list[object]()
+        for id_ in ids:
+            yield
+            items += [record and self._keep(record) for record in self._ledger.queries.lookup_accounts([id_])]
+        return items
+
+    def _completed(
+        self, items: list[object], events: Sequence[Transfer | Transaction], numbers: bytes
+    ) -> Slices[list[object]]:
+        queries, prefix, found = self._ledger.queries, self._prefix, list[object]()
+        # An id that is repeated gets its record only once, which bounds the reply.
+        places = {events[at].id: at for at, number in enumerate(numbers) if number in _IN_EFFECT and not items[at]}
+        spent = []
+        if isinstance(events[0], Transaction):
+            found += yield from queries.map_transactions([*places], prefix, self._keep)
+        else:
+            found += yield from queries.lookup_transfers(
+                [*places], lambda record: self._keep(record) if not prefix or concerns(record, prefix) else None
+            )
+            spent = [at for at, number in enumerate(numbers) if number == CreateTransferResult.ID_ALREADY_FAILED]
+            caller = self.caller.name if prefix else None
+            found += yield from queries.lookup_refusals([events[at].id for at in spent], caller)
+        for place, item in zip([*places.values(), *spent], found, strict=True):
+            items[place] = item
+        return items
+
+    def _keep(self, record: Record) -> Record:
+        self._echoed_bytes += len(_encode(record))
+        if self._echoed_bytes > SIZE_BYTES_MAX:
+            raise TooLargeError("the echo is too long")
+        if isinstance(record, TransactionRecord):
+            self._currencies.update(leg.currency for leg in record.legs)
+        else:
+            self._currencies.add(record.currency)
+        return record
+
+    def _echo(self, items: list[object]) -> Echo[object]:
+        return Echo(self.caller.recorded_name, units_in(self._ledger.settings, self._currencies), items)
+
+
+class _Applied(StandIn):
+    def __init__(self, call: Call, reply: object) -> None:
+        super().__init__(call)
+        self._reply = reply
+
+    def refuse(self, code: str, message: str, *, leader: str | None = None) -> None:
+        self.answer(self._reply)

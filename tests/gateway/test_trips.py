@@ -1,0 +1,161 @@
+"""A write takes one trip to the nodes, and its reply is what a lookup says."""
+
+import asyncio
+import itertools
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from raftpay import Account, Transaction, Transfer, TransferFlag
+from raftpay.client import echoes
+from raftpay.client.connection import Connection
+from raftpay.gateway import server
+from raftpay.gateway.api import ROUTES
+from raftpay.gateway.gateway import Options
+from raftpay.ledger.types import LEGS_MAX
+from raftpay.operations import Role
+from tests.gateway.web import in_thread
+
+# They make no reply from a record, and take a trip for each kind of work.
+OF_SEVERAL_STEPS = {"POST /v1/iso20022", "POST /v1/period/close"}
+_numbers = itertools.count()
+
+
+@pytest.fixture
+def trips(monkeypatch):
+    """The methods that clients in this process send, apart from those that keep in touch."""
+    sent, request = [], Connection.request
+
+    def noted(self, method, *more):
+        if method not in ("log_in", "greet", "status", "members"):
+            sent.append(method)
+        return request(self, method, *more)
+
+    monkeypatch.setattr(Connection, "request", noted)
+    return sent
+
+
+@pytest.fixture(scope="module")
+def secure(secure_cluster):
+    with in_thread(Options(secure_cluster.addresses, server.nodes_ca_of(secure_cluster.config.certificate))) as web:
+        yield web
+
+
+def writes(own):
+    """Each has a route, the id in its path, a body, and where its record is. own: the start of all ids."""
+    move = {"debit_account": f"{own}a", "credit_account": f"{own}b", "amount": "9"}
+    full = move | {"reference": "é", "code": 7, "metadata": {"z": "1", "é": "2", "a": "3"}, "value_date": "2024-02-29"}
+    legs = [full, move | {"id": f"{own}named", "credit_account": "outside"}, move | {"currency": "USDC"}]
+    sale = {"legs": legs, "metadata": {"z": "0", "b": "4"}, "value_date": "2024-02-29"}
+    holds = {"legs": [move | {"flags": ["pending"]}] * 2}
+    return [
+        ("PUT /v1/accounts/{id}", "c", {"currency": "USDC", "overdraft_limit": "0"}, "accounts"),
+        ("PATCH /v1/accounts/{id}", "c", {"metadata": {"k": "v"}}, "accounts"),
+        ("PUT /v1/transfers/{id}", "t", full, "transfers"),
+        ("POST /v1/transfers", "", move, "transfers"),
+        ("POST /v1/transfers/{id}/reverse", "t", {"amount": "2"}, "transfers"),
+        ("PUT /v1/holds/{id}", "h", move | {"timeout_s": 600, "metadata": {"k": "v"}}, "transfers"),
+        ("POST /v1/holds/{id}/adjust", "h", {"total": "12"}, "transfers"),
+        ("POST /v1/holds/{id}/post", "h", {"amount": "3", "flags": ["keep_rest"]}, "transfers"),
+        ("POST /v1/holds/{id}/void", "h", {}, "transfers"),
+        ("PUT /v1/transactions/{id}", "sale", sale, "transactions"),
+        ("PUT /v1/transactions/{id}", "x", {"legs": [move]}, "transactions"),
+        ("POST /v1/transactions/{id}/reverse", "x", {}, "transactions"),
+        ("PUT /v1/transactions/{id}", "y", holds, "transactions"),
+        ("POST /v1/transactions/{id}/post", "y", {}, "transactions"),
+        ("PUT /v1/transactions/{id}", "z", holds, "transactions"),
+        ("POST /v1/transactions/{id}/void", "z", {}, "transactions"),
+        ("POST /v1/accounts/{id}/empty", "b", {"credit_account": f"{own}a"}, "transfers"),
+        ("POST /v1/accounts/{id}/close", "c", {"credit_account": f"{own}a"}, "transactions"),
+        ("POST /v1/batches", "", {"transfers": [move | {"id": f"{own}bulk{n}"} for n in range(2)]}, ""),
+    ]
+
+
+def test_every_write_route_is_counted():
+    routes = {f"{route.method} {route.path}" for route in ROUTES if route.method != "GET"}
+
+    assert routes - OF_SEVERAL_STEPS == {write[0] for write in writes("")}
+
+
+def payer(secure, admin, *, is_limited=False):
+    own = f"own{next(_numbers)}:"
+    admin.set_unit("USDC", 6)
+    assert admin.create_accounts([Account(id_, "USDC") for id_ in (f"{own}a", f"{own}b", "outside")])
+    rights = {"accounts": own} if is_limited else {"extra": ["force"]}
+    web = replace(secure, token=admin.add_access(own[:-1], Role.PAYER, **rights))
+    # It finds the leader, and learns no currency.
+    assert web("PATCH", f"/v1/accounts/{own}none", {"metadata": {"k": "v"}}).status == 404
+    return web, own
+
+
+@pytest.mark.parametrize("kind", ["payer", "limited", "without_echo"])
+def test_a_write_and_its_repeat_take_one_trip_and_say_what_a_lookup_says(secure, admin, trips, monkeypatch, kind):
+    web, own = payer(secure, admin, is_limited=kind == "limited")
+    if kind == "without_echo":
+        monkeypatch.setattr(echoes, "SUFFIX", "")  # As a node of an older release is asked.
+    for number, (route, id_, body, records) in enumerate(writes(own)):
+        if kind == "limited" and route.endswith("close"):
+            continue
+        # These must find the open holds to make their request.
+        before = ["lookup_transactions"] * route.endswith(("transactions/{id}/post", "transactions/{id}/void"))
+        for _ in range(2):
+            trips.clear()
+            reply = web(*route.format(id=own + id_).split(), body, Idempotency_Key=f"{own}key{number}")
+
+            assert reply.status < 300, reply.data
+            assert kind == "without_echo" or (trips[:-1], trips[-1][:6]) in [(before, "create"), ([], "update")]
+            if records:
+                assert reply.data == web("GET", f"/v1/{records}/{reply['id']}").data
+                assert b'"decimals":6' in reply.data
+
+
+def test_a_freeze_and_the_reason_of_a_spent_id_take_one_trip(secure, admin, trips):
+    web, own = payer(secure, admin)
+    controller = replace(secure, token=admin.add_access("controller", Role.CONTROLLER))
+    controller("PATCH", "/v1/accounts/none", {"frozen": True})
+    trips.clear()
+
+    assert controller("PATCH", f"/v1/accounts/{own}a", {"frozen": True})["status"] == "frozen"
+    first, again = (web.pay("spent", f"{own}a", f"{own}b", 1) for _ in range(2))
+
+    assert (again["code"], again["reason"], len(trips)) == ("id_already_failed", first["code"], 3)
+    limited, other = payer(secure, admin, is_limited=True)
+    assert "reason" not in limited.pay("spent", f"{other}a", f"{other}b", 1).json
+
+
+def test_concurrent_writes_of_each_kind_share_a_request_and_get_their_own_records(secure_cluster, trips):
+    async def main():
+        async with echoes.EchoClient(secure_cluster.addresses, certificate=secure_cluster.config.certificate) as client:
+            await client.lookup_accounts([])
+            trips.clear()
+            ids = [f"many{n}" for n in range(20)]
+            opened = await asyncio.gather(*(client.make_account(Account(id_, "EUR")) for id_ in ids))
+            # The first is refused, and every other one is a hold.
+            legs = [Transfer("", id_, ids[0], n, flags=n % 2 * TransferFlag.PENDING) for n, id_ in enumerate(ids)]
+            moved = await asyncio.gather(
+                *(client.make_transfer(structs.replace(leg, id=leg.debit_account)) for leg in legs)
+            )
+            sent = [Transaction(f"of-{leg.debit_account}", [leg]) for leg in legs]
+            heard = [*map(echoes.heard_of, sent, await asyncio.gather(*map(client.create_transaction, sent)))]
+
+            assert len(trips) == 3
+            assert [one[0].id for _, one in opened] == ids
+            assert [one and one[0] for _, one in moved] == await client.lookup_transfers(ids)
+            found = await client.lookup_transactions([one.id for one in sent])
+            assert [one and one[0].legs for one in heard] == [one and one.legs for one in found]
+
+    asyncio.run(main())
+
+
+def test_a_record_that_is_too_long_for_an_echo_is_looked_up(secure, admin, trips):
+    web, own = payer(secure, admin)
+    hold = {"debit_account": f"{own}a", "credit_account": f"{own}b", "amount": "1", "flags": ["pending"]}
+    trips.clear()
+
+    made = web.make(
+        "/v1/transactions/long", legs=[hold] * LEGS_MAX, metadata={str(key): "é" * 250 for key in range(16)}
+    )
+
+    assert trips[:2] == ["create_transactions+echo", "lookup_transactions"]
+    assert made == web.get("/v1/transactions/long")
