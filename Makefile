@@ -45,6 +45,7 @@ drill: .venv
 # Two sites with their application: each disaster alone, then seeded sequences of three. About 40 minutes.
 drill-system: .venv
 	for disaster in $(DISASTERS); do $(BIN)/raftpay drill system $$disaster || exit 1; done
+	$(BIN)/raftpay drill system --unattended
 	for seed in $(SEEDS); do $(BIN)/raftpay drill system --seed $$seed || exit 1; done
 
 # The README's picture: a failover under load, as Firefox shows it.

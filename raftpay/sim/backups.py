@@ -53,6 +53,7 @@ class Site:
 
     knock: see Outside. on_shipped: called with the last entry that a node has reported as backed up. on_open: called
     when a leader proposes to open a closed ledger, with the time up to which that has everything.
+    has_own_clocks: its nodes judge the backup by their own wall clocks, which may be wrong.
     """
 
     way: Way
@@ -61,6 +62,7 @@ class Site:
     knock: Callable[[str], bool | None] = lambda _address: None
     on_shipped: Callable[[int], None] = lambda _index: None
     on_open: Callable[[int], None] = lambda _time: None
+    has_own_clocks: bool = False
 
     @property
     def is_used(self) -> bool:

@@ -247,9 +247,10 @@ class SimNode:
             return life.replica.ledger.time, life.raft.applied_index, life.replica.jobs.count
 
         config = cluster_config([*world.names, self.name], world.settings.commit, site.backup, site.standby)
-        parts = NodeParts(
-            site.way.outside(self._host(life), self.name, site.knock), partial(watched, world.history, state=state)
-        )
+        outside = site.way.outside(self._host(life), self.name, site.knock)
+        if site.has_own_clocks:
+            outside = replace(outside, clock_ns=lambda: max(0, site.way.clock_ns() + self.wall_offset_ns))
+        parts = NodeParts(outside, partial(watched, world.history, state=state))
         return Node(config, self.name, life.replica, parts, ExitStack())
 
     def _is_whole(self) -> None:

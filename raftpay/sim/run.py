@@ -43,6 +43,8 @@ FIRST_FAULT_S: Final = 0.2
 # Faults strike for at least this long; up to the second number if not everything is answered by then.
 FAULTS_MIN_S: Final = 10.0
 FAULTS_MAX_S: Final = 14.0
+# Unless a standby is yet to promote itself.
+UNATTENDED_S_MAX: Final = 90.0
 # After the last fault: dials waiting for an answer (3 s), connections that the kernel gives up (5 s), elections.
 RECOVERY_S: Final = 12.0
 # After that: two passes of the slowest scrub, or a sample of the books of an idle cluster.
@@ -172,6 +174,8 @@ class Simulation:
         self.begin()
         self._pass_time(FAULTS_MIN_S, lambda: False)
         self._pass_time(FAULTS_MAX_S, lambda: self.workload.is_done)
+        if self.vault.story.is_armed:
+            self._pass_time(UNATTENDED_S_MAX, lambda: self.standby.unattended.is_over)
         self.workload.close()
         self._recover()
         self._fill_all_disks()

@@ -12,7 +12,7 @@ and one straggler only those of the first. It must hold that
 4. a wrong ledger is noticed;
 5. everything else that must hold of a cluster, with the payers of before.
 
-Called by run.py.
+An armed standby needs no operator: see unattended.py. Called by run.py.
 """
 
 import asyncio
@@ -35,11 +35,12 @@ from raftpay.sim.backups import FOLLOWS, Site, Vault
 from raftpay.sim.clients import Program
 from raftpay.sim.cluster import SimCluster
 from raftpay.sim.history import FOUNDED
-from raftpay.sim.plan import Fault, plan
+from raftpay.sim.plan import AT_THE_END_S, Fault, plan
 from raftpay.sim.restores import program_for, restored_cluster
 from raftpay.sim.settings import client_address
 from raftpay.sim.story import Ending
 from raftpay.sim.target import EVERYONE
+from raftpay.sim.unattended import AFTER_S, LULL_S, Unattended
 from raftpay.sim.workload import Workload
 
 NODES: Final = 3
@@ -51,6 +52,9 @@ STRUCK_S: Final = (2.0, 3.0)
 PEACEFUL: Final = 0.7
 WAITED_S: Final = 13.0
 CLOSING_S: Final = 4.0
+# In the plan of faults, this stands for the moment at which an armed standby decides. No run lasts so long.
+DECIDED_S: Final = 1000.0
+DRIFT: Final = 0.02
 # The first cluster must have been silent for so long before a restored one opens.
 SILENCE_S: Final = 30.0
 # The operator gives the first cluster so long to repair a gap in its backup.
@@ -87,10 +91,11 @@ class Standby:
         self.epoch: EpochInfo | None = None
         self.is_restored = vault.story.ending is Ending.RESTORE
         self._programs: list[Program] = []
-        self._begun = FOUNDED
+        self._begun, self._has_drift = FOUNDED, False
         self._is_wrong, self._is_over, self._is_back = vault.story.is_wrong, False, False
         self._replaces: int | None = None
         self._advised_s: float | None = None
+        self.unattended = Unattended(seed, first, vault, lambda: self.cluster)
 
     @property
     def addresses(self) -> list[str]:
@@ -101,6 +106,7 @@ class Standby:
         """How long it may take to open, beyond what any cluster needs to recover."""
         story, lease_s = self._story, self._story.lease_s or 0.0
         waits_s = story.noticed_s + lease_s + CLOSING_S + 2 * BACK_S[1] if story.accepts_loss else 0.0
+        waits_s += 3 * LULL_S * story.is_armed
         if self.is_used and (self.is_restored or self._vault.has_lost or self._advised_s is not None):
             return waits_s + PATIENCE_S + SILENCE_S + lease_s
         return waits_s
@@ -112,6 +118,12 @@ class Standby:
             self.planned = [replace(fault, number=number + fault.number) for fault in drawn]
         if self._story.accepts_loss and self._rng.random() < PEACEFUL:
             self.planned = [fault for fault in self.planned if not STRUCK_S[1] < fault.at_s < WAITED_S]
+        if self._story.is_armed:
+            self._has_drift = "clock" in kinds
+            later = plan(self._rng, kinds, first_s=DECIDED_S, last_s=DECIDED_S + AFTER_S)
+            self.planned += [
+                replace(fault, number=number + len(drawn) + fault.number) for fault in later if fault.lasts_s
+            ]
 
     def begin(self, workload: Workload) -> None:
         if self.is_used:
@@ -158,10 +170,12 @@ class Standby:
             return None
         if self._is_wrong:
             ledger._books.accounts.limits[0] += 1
-        site = Site(way, standby=FOLLOWS, on_open=self._opening)
+        site = Site(way, standby=FOLLOWS, on_open=self._opening, has_own_clocks=self._story.is_armed)
         if self.is_restored:
             site = Site(way, self._vault.config, knock=self._knock, on_open=self._opening)
         cluster = restored_cluster(self._first.world, books, self.names, site, self._rng)
+        for member in cluster.members if self._has_drift else ():
+            member.clock_drift = DRIFT
         self._begun = books.index, books.replica.machine.epoch
         self._trace.note("restored" if self.is_restored else "standby", books.index, f"is_wrong={self._is_wrong}")
         return cluster
@@ -214,6 +228,24 @@ class Standby:
             program_for(world, "127.0.0.3:1", self.names, self._rng),
             program_for(world, "127.0.0.3:2", world.names, self._rng),
         ]
+        if story.is_armed:
+            operator = self._programs[0]
+            operator.begin(lambda: self.unattended.arm(operator.client, self._cut_off, self._trouble))
+        else:
+            self._cut_off()
+
+    def _trouble(self) -> None:
+        """An armed standby has just decided."""
+        if self.cluster is not None and not self._is_over:
+            self.cluster.world.site.way.is_sound = not self._story.fair
+            shift_s, later = (
+                self._schedule.now_s - DECIDED_S,
+                [one for one in self.planned if DECIDED_S <= one.at_s < AT_THE_END_S],
+            )
+            self.cluster.faults.start([replace(one, at_s=one.at_s + shift_s) for one in later])
+
+    def _cut_off(self) -> None:
+        story = self._story
         self._programs[1].begin(self._straggle)
         if story.accepts_loss:
             self._vault.way.cuts[EVERYONE] = story.cut
@@ -246,8 +278,11 @@ class Standby:
             try:
                 if self.is_restored:
                     await client.open_books(replaces=self._replaces, deadline_s=1.0)
-                else:
+                elif self.unattended.needs_operator:
                     await client.take_over(accepts_loss=self._story.accepts_loss, deadline_s=1.0)
+                elif not (await client.status(deadline_s=1.0)).epoch.is_open:
+                    await asyncio.sleep(AGAIN_S)
+                    continue
                 self.epoch = (await client.opening()).epoch
             except (NotCommitted, OutcomeUnknown):
                 await asyncio.sleep(AGAIN_S)

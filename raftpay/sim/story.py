@@ -36,6 +36,13 @@ class Trial(Enum):
     CARELESS = "without --copy, until the operator heeds the advice"
 
 
+class Lull(Enum):
+    """A long silence of the first cluster, on which an armed standby must not act."""
+
+    OUTAGE = "the target fails both clusters"
+    PAUSE = "the first cluster is stopped for maintenance"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Story:
     """fair: see Way; 0 for no bad weather. cut: how the target answers those who are cut off from it.
@@ -45,7 +52,7 @@ class Story:
     outage: who is cut off once all other faults are over: SHIPPER, EVERYONE or "". restarts: nodes restart meanwhile.
     is_stopped: before a promotion or restore the first cluster is stopped, and later comes back. Otherwise it runs on,
         cut off, which is safe only with a lease. noticed_s: until the operator acts on that.
-    is_wrong: the standby begins with a wrong ledger.
+    is_wrong: the standby begins with a wrong ledger. is_armed: it promotes itself. lull: comes before that.
     """
 
     ending: Ending = Ending.KEPT
@@ -60,6 +67,8 @@ class Story:
     is_stopped: bool = False
     noticed_s: float = 0.0
     is_wrong: bool = False
+    is_armed: bool = False
+    lull: Lull | None = None
 
     @property
     def has_standby(self) -> bool:
@@ -93,4 +102,6 @@ def draw(seed: int) -> Story | None:
         is_stopped=lease_s is None or rng.random() < 0.3,
         noticed_s=rng.choice([1.0, 1.0, 2 * LEASE_S]) * rng.random(),
         is_wrong=rng.random() < 0.15 and ending is not Ending.RESTORE,
+        is_armed=rng.random() < 0.6 and ending is Ending.PROMOTION and lease_s is not None,
+        lull=rng.choice([None, None, None, *Lull]),
     )

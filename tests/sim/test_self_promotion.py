@@ -1,0 +1,266 @@
+"""An armed standby promotes itself, and each of its conditions alone holds it back."""
+
+from contextlib import closing, contextmanager
+from dataclasses import replace
+
+import pytest
+from msgspec import structs
+
+from raftpay.ledger import Account
+from raftpay.operations.recovery import SILENCE_S_MIN
+from raftpay.raft.determinism import clock_replaced
+from raftpay.recovery.backups import Backups
+from raftpay.recovery.live.following import Following
+from raftpay.recovery.live.promoting import Promoting
+from raftpay.recovery.live.stretch import Stretch, overlap_s
+from raftpay.recovery.trust import Trust
+from raftpay.replica.automatic import pause_of, steps_of
+from raftpay.sim.backups import TARGET
+from raftpay.sim.node import leader_of
+from raftpay.sim.restores import program_for
+from raftpay.sim.run import Plan, Simulation, simulate, undisturbed
+from raftpay.sim.settings import CLUSTER
+from raftpay.sim.story import FAIRER, LEASE_S, Ending, Lull, Story, draw
+from raftpay.sim.target import EVERYONE, Weather
+from raftpay.storage.journal import Entry
+from tests.sim.remedies.mutations import ReadAs, Returns, Skipped, taken_out
+
+ARMED = Story(ending=Ending.PROMOTION, lease_s=LEASE_S, is_armed=True)
+# Shorter than an operator may choose, to save simulated time.
+SILENCE_S, LONG_S, HOUR_NS = 4.0, 8.0, 3600 * 10**9
+
+
+class Sites:
+    """An idle cluster and its armed standby, without faults, for a test to steer."""
+
+    def __init__(self, run, has_account):
+        self.run, self.wait, self.record = run, run._wait, run.standby.unattended.record
+        self.store = run.vault.new_way().open_store(TARGET)
+        run.cluster.start()
+        run.cluster.found()
+        run.standby._told = run.workload.told
+        self.operator = program_for(run.cluster.world, "127.0.0.3:1", run.cluster.world.names, run._rng)
+        run.standby._programs.append(self.operator)
+        if has_account:
+            self.ask(lambda client: client.create_accounts([Account("a", "EUR")]))
+        run.schedule.after(0.0, run.standby._fill)
+        assert self.until(lambda: run.standby.cluster and leader_of(run.standby.cluster.members))
+        self.standby, life = run.standby.cluster, leader_of(run.standby.cluster.members).life
+        self.cuts, self.origin = self.standby.world.site.way.cuts, life.replica.machine.epoch.origin_id
+        self.change(standby=life.raft.founding_id, origin=self.origin, silence_s=SILENCE_S, by="alice")
+        self.lease = f"end-{CLUSTER}-{self.origin:x}/lease-"
+
+    @property
+    def leader(self):
+        return leader_of(self.standby.members)
+
+    def ask(self, question):
+        self.operator.begin(lambda: question(self.operator.client))
+        self.wait(2.0)
+
+    def change(self, **fields):
+        self.record.change(lambda old: structs.replace(old, **fields))
+
+    def until(self, is_so, seconds=30.0):
+        for _ in range(int(seconds / 0.05)):
+            if is_so():
+                return True
+            self.wait(0.05)
+        return False
+
+    def has_decided(self):
+        return bool(self.record.read()[1].evidence)
+
+    def is_open(self):
+        return self.leader and self.leader.life.replica.machine.epoch.is_open
+
+    def status(self):
+        found, life = [], self.leader.life
+        life.loop.deliver(lambda: found.append(life.node.service.overview.status()))
+        self.wait(0.01)
+        return found[0]
+
+    def lose(self):
+        self.run.cluster.switch_off()
+
+
+@contextmanager
+def two_sites(*, has_account=True):
+    run = Simulation(Plan(3, kinds=(), story=replace(ARMED, lease_s=2.0)), links={})
+    with closing(run), clock_replaced(run.schedule.engine_clock), undisturbed():
+        yield Sites(run, has_account)
+
+
+def paying(sites):
+    for number in range(4):
+        sites.ask(lambda client: client.create_accounts([Account(f"b{number}", "EUR")]))  # noqa: B023
+    return 0.0
+
+
+def outage(sites):
+    """Too short to count as a hang. Returns for how long afterwards the standby must still wait."""
+    sites.wait(1.5)
+    sites.cuts[EVERYONE] = Weather.THROTTLING
+    sites.wait(2.0)
+    sites.cuts.clear()
+    return SILENCE_S - 0.1
+
+
+def gap(sites):
+    Backups(sites.store).put_entries(CLUSTER, sites.origin, [Entry(10**6, 1, b"")])
+
+
+def voter_down(sites):
+    member = next(one for one in sites.standby.members if one is not sites.leader)
+    member.is_off = True
+    member.end(why="switched off")
+
+
+def pause(sites):
+    sites.change(paused_until_ns=sites.run.vault.way.clock_ns() + HOUR_NS)
+
+
+def logged_pause(sites):
+    sites.ask(lambda client: client.pause_automation(3600))
+    sites.lose()
+
+
+def other_cas(sites):
+    Trust(sites.store, CLUSTER, sites.origin).note("0" * 64)
+
+
+def never(check):
+    return Returns(check, "")
+
+
+# What happens, what the standby then says, and the condition taken out. The first cluster is lost, unless ALIVE has it.
+CONDITIONS = {
+    "armed, and only once": (lambda s: s.change(standby=1), None, Returns(Promoting._is_named, True)),
+    "no restore has begun": (lambda s: s.record.cancel("restore"), "has disarmed", never(Promoting._cancelled)),
+    "every leader has a lease": (lambda s: s.store.put_new(f"{s.lease}0", b""), "lease_s", never(Promoting._no_lease)),
+    "the target shows a lease": (lambda s: s.store.remove(f"{s.lease}2"), "lease_s", never(Promoting._no_lease)),
+    "two leases": (lambda s: s.store.put_new(f"{s.lease}9", b""), "", Returns(Promoting._silence_s, SILENCE_S)),
+    "the silence": (lambda s: s.change(silence_s=SILENCE_S_MIN), "", Returns(Promoting._silence_s, SILENCE_S)),
+    "no new entry": (paying, "", Skipped(Stretch.end, within=Following._note_silence)),
+    "an account": (lambda _: None, "without accounts", never(Promoting._no_account)),
+    "writes work": (lambda s: s.cuts.update({EVERYONE: Weather.CONFLICTS}), "cannot use", Skipped(Promoting._write)),
+    "no outage": (outage, "", Skipped(Stretch.end, within=(Following._note_silence, Promoting._round))),
+    "no gap": (
+        gap,
+        "not in the backup",
+        never(Promoting._problem),
+        ReadAs(Following, "_complete_s", lambda one: one._round_s, within=Following._note_silence),
+    ),
+    "the same CAs": (other_cas, "other CAs", never(Promoting._other_cas)),
+    "all voters": (voter_down, "not all its voters", never(Promoting._voter_down)),
+    "no pause in the target": (pause, "paused", never(Promoting._pause)),
+    "no pause in the log": (logged_pause, "paused", Skipped(pause_of, within=Promoting._pause)),
+}
+ALIVE = ("no new entry", "an account", "no pause in the log")
+
+
+def outcome(name):
+    """Whether it has decided, and what it says."""
+    with two_sites(has_account=name != "an account") as sites:
+        if name not in ALIVE:
+            sites.lose()
+        left_s = CONDITIONS[name][0](sites)
+        sites.until(sites.has_decided, left_s if isinstance(left_s, float) else LONG_S)
+        following = sites.status().following
+        said = following and following.arming and following.arming.held_back
+        if sites.cuts:
+            sites.cuts.clear()
+            sites.wait(SILENCE_S / 2)
+        return sites.has_decided(), said
+
+
+@pytest.mark.parametrize("name", CONDITIONS)
+def test_a_condition_holds_the_standby_back_and_without_it_that_promotes_itself(name):
+    _, words, *mutations = CONDITIONS[name]
+
+    has_decided, said = outcome(name)
+    with taken_out(mutations):
+        has_decided_without, _ = outcome(name)
+
+    assert (has_decided, has_decided_without) == (False, True)
+    assert words in said if words else said == words
+
+
+@pytest.mark.parametrize("admits", [False, True])
+def test_a_new_leader_finishes_the_promotion_logs_its_evidence_and_admits_only_if_told(admits):
+    with two_sites() as sites:
+        sites.change(admits=admits)
+        sites.lose()
+        assert sites.until(sites.has_decided)
+
+        sites.leader.end(why="killed", is_power_lost=True)
+
+        assert sites.until(sites.is_open)
+        steps = {step.step: step.evidence for step in steps_of(sites.leader.life.replica.ledger)}
+        assert sites.status().epoch.is_admitted is admits
+        assert steps["take_over"].endswith("s while the backup target worked; lease 2 s; armed by alice")
+
+
+def test_a_false_alarm_ends_as_a_switch():
+    with two_sites() as sites:
+        assert sites.until(sites.is_open)
+
+        assert sites.status().epoch.lineage == 0
+
+
+def test_a_leader_without_a_lease_that_starts_after_the_decision_keeps_the_standby_closed():
+    with two_sites() as sites:
+        sites.lose()
+        assert sites.until(sites.has_decided)
+
+        sites.store.put_new(f"{sites.lease}0", b"")
+
+        assert not sites.until(sites.is_open, LONG_S)
+        with taken_out([never(Promoting._late_leader)]):
+            assert sites.until(sites.is_open, 1.0)
+
+
+def test_a_wrong_clock_does_not_end_a_pause():
+    with two_sites() as sites:
+        pause(sites)
+        sites.lose()
+
+        sites.leader.wall_offset_ns = 2 * HOUR_NS
+
+        assert sites.status().following.arming.state == "paused"
+        assert not sites.until(sites.has_decided, LONG_S)
+
+
+def test_a_check_that_hangs_breaks_the_stretch():
+    stretch = Stretch()
+    for second in range(10):
+        stretch.extend(began_s=second, now_s=second)
+    assert (overlap_s(9, stretch), overlap_s(70, stretch)) == (9, 0)
+
+    stretch.extend(began_s=10, now_s=70)
+    stretch.extend(began_s=71, now_s=71)
+
+    assert overlap_s(71, stretch) == 0
+
+
+def test_ordinary_seeds_have_armed_standbys():
+    assert {story.lull for story in map(draw, range(1000)) if story and story.is_armed} == {None, *Lull}
+
+
+@pytest.mark.long
+def test_payers_go_on_under_all_faults_with_nobody_at_the_standby():
+    run = Simulation(Plan(32, requests=60, story=replace(ARMED, fair=FAIRER)))
+
+    with closing(run), clock_replaced(run.schedule.engine_clock), undisturbed():
+        run.run()
+
+    assert run.standby.epoch.is_open
+    assert not run.standby.unattended.needs_operator
+
+
+@pytest.mark.long
+def test_a_run_fails_if_a_pause_is_ignored():
+    with taken_out([never(Promoting._pause)]):
+        found = simulate(Plan(1, requests=20, kinds=(), story=replace(ARMED, lull=Lull.PAUSE)))
+
+    assert found.violation == "no needless promotion"
