@@ -280,7 +280,7 @@ class Standby:
                     await client.open_books(replaces=self._replaces, deadline_s=1.0)
                 elif self.unattended.needs_operator:
                     await client.take_over(accepts_loss=self._story.accepts_loss, deadline_s=1.0)
-                elif not (await client.status(deadline_s=1.0)).epoch.is_open:
+                elif (await client.status(deadline_s=1.0)).standing != "live":
                     await asyncio.sleep(AGAIN_S)
                     continue
                 self.epoch = (await client.opening()).epoch

@@ -48,6 +48,8 @@ class Sites:
         self.standby, life = run.standby.cluster, leader_of(run.standby.cluster.members).life
         self.cuts, self.origin = self.standby.world.site.way.cuts, life.replica.machine.epoch.origin_id
         self.change(standby=life.raft.founding_id, origin=self.origin, silence_s=SILENCE_S, by="alice")
+        life.node.promoting._term = 0
+        self.wait(0.2)
         self.lease = f"end-{CLUSTER}-{self.origin:x}/lease-"
 
     @property
@@ -106,6 +108,12 @@ def outage(sites):
     return SILENCE_S - 0.1
 
 
+def armed_again(sites):
+    sites.wait(SILENCE_S - 1.0)
+    sites.change(by="bob")
+    return SILENCE_S - 0.1
+
+
 def gap(sites):
     Backups(sites.store).put_entries(CLUSTER, sites.origin, [Entry(10**6, 1, b"")])
 
@@ -127,6 +135,9 @@ def logged_pause(sites):
 
 def other_cas(sites):
     Trust(sites.store, CLUSTER, sites.origin).note("0" * 64)
+    # It looks at the CAs every five seconds.
+    sites.change(silence_s=6.0)
+    return 10.0
 
 
 def never(check):
@@ -145,6 +156,7 @@ CONDITIONS = {
     "an account": (lambda _: None, "without accounts", never(Promoting._no_account)),
     "writes work": (lambda s: s.cuts.update({EVERYONE: Weather.CONFLICTS}), "cannot use", Skipped(Promoting._write)),
     "no outage": (outage, "", Skipped(Stretch.end, within=(Following._note_silence, Promoting._round))),
+    "a whole silence after arming": (armed_again, "", Skipped(Stretch.end, within=Promoting._round)),
     "no gap": (
         gap,
         "not in the backup",
@@ -174,6 +186,7 @@ def outcome(name):
         return sites.has_decided(), said
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", CONDITIONS)
 def test_a_condition_holds_the_standby_back_and_without_it_that_promotes_itself(name):
     _, words, *mutations = CONDITIONS[name]
@@ -226,6 +239,7 @@ def test_a_wrong_clock_does_not_end_a_pause():
         sites.lose()
 
         sites.leader.wall_offset_ns = 2 * HOUR_NS
+        sites.wait(1.5)
 
         assert sites.status().following.arming.state == "paused"
         assert not sites.until(sites.has_decided, LONG_S)

@@ -46,7 +46,8 @@ _LEASES: Final = 2
 class Promoting:
     """Lives on the event loop.
 
-    _arming, _leases_s: as last read, which was in _term. _writing: the target has taken writes, and held no pause.
+    _number, _arming, _leases_s: as last read, which was in _term.
+    _writing: the target has taken writes, and has had this record and no pause.
     _waits_for: why a promotion that is decided has not ended.
     """
 
@@ -54,7 +55,7 @@ class Promoting:
         self._replica, self._raft, self._cluster_id = replica, replica.raft, cluster_id
         self._following, self._clock_ns = following, outside.clock_ns
         self._now_s = asyncio.get_running_loop().time
-        self._arming, self._leases_s, self._term = Arming(), list[float](), 0
+        self._number, self._arming, self._leases_s, self._term = 0, Arming(), list[float](), 0
         self._writing, self._waits_for = Stretch(), ""
         self._lane = Lane(replica, outside.threads)
 
@@ -190,15 +191,17 @@ class Promoting:
         try:
             number, self._arming, self._leases_s = await self._lane.run(self._read)
             arming = self._arming
-            if not self._is_named(arming) or arming.evidence or self._pause():
+            is_counting = self._is_named(arming) and not arming.evidence and not self._pause()
+            if not is_counting or number != self._number:
                 self._writing.end()
-            else:
+            self._number = number
+            if is_counting:
                 await self._lane.run(self._write)
                 self._writing.extend(began_s=began_s, now_s=self._now_s())
         except StorageError:
             self._writing.end()
             raise
-        if self._is_due() and self._silent_s() >= self._silence_s() > 0 and not self._obstacle():
+        if is_counting and self._is_due() and self._silent_s() >= self._silence_s() and not self._obstacle():
             await self._decide(number, arming)
         if self._is_named(self._arming) and self._arming.evidence:
             await self._finish(open_ledger)
