@@ -23,12 +23,43 @@ def run(*command, cwd, **environment):
     return done.stdout.splitlines()
 
 
-@pytest.fixture(scope="module")
-def up(tmp_path_factory):
+def started(tmp_path_factory):
     folder, raftpay = tmp_path_factory.mktemp("examples"), [sys.executable, "-m", "raftpay_cli"]
     url = json.loads("".join(run(*raftpay, "up", "--detach", "--json", cwd=folder)))["gateway"]
     yield folder, url
     run(*raftpay, "down", cwd=folder)
+
+
+up = pytest.fixture(started, scope="module", name="up")
+empty = pytest.fixture(started, name="empty")
+
+
+def test_the_month_ends_with_a_balance_sheet_that_the_export_gives_too(empty):
+    folder, url = empty
+
+    assert run(sys.executable, EXAMPLES / "month.py", url, cwd=folder, no_proxy="*") == [
+        "hotel: captured 20000, remaining 25000",
+        "open holds: cash/0 cash/1",
+        "second charge: amount 22000, refunded 22000",
+        "ben: balance -5600, available 0",
+        "his coffee: exceeds_credits",
+        "cy: balance -30000, overdraft_limit 10000",
+        "paid out: 5000",
+        "cy: balance 0, status closed",
+        "a forgotten fee: period_closed",
+        "ann's statement: 10 lines, balance 44700",
+        "assets:       -72000 EUR",
+        "customers:     44700 EUR",
+        "customers:     10800 USD",
+        "exchange:      10000 EUR",
+        "exchange:     -10800 USD",
+        "expenses:      -5600 EUR",
+        "income:          300 EUR",
+        "payable:       22600 EUR",
+        "DuckDB gets the same from the export.",
+    ]
+    with pytest.raises(AssertionError, match="would close its last month"):
+        run(sys.executable, EXAMPLES / "month.py", url, cwd=folder, no_proxy="*")
 
 
 def test_the_marketplace_sells_refunds_and_hears_of_both(up):
