@@ -2,7 +2,7 @@
 
 For each segment in order it checks the link to the one before, the rows against the digest, and recomputes everything
 that follows from earlier rows: the balances after each row, what a target was, that transfers stay within one currency,
-that no id occurs twice, that transactions are whole and metadata is readable.
+that no id occurs twice, that transactions are whole and metadata is readable, that a hold goes on with its rest.
 It only reads, so the node may be running.
 """
 
@@ -32,7 +32,8 @@ from raftpay.archive.shelf import Shelf
 from raftpay.errors import CorruptionError
 from raftpay.ledger.metadata import pairs_of, text_of
 from raftpay.ledger.sealed import BalanceColumns
-from raftpay.ledger.transfers import NOTE, REVERSAL, TARGETED
+from raftpay.ledger.successors import SUCCESSOR
+from raftpay.ledger.transfers import ADJUST, KEEP_REST, NOTE, POST, REVERSAL, TARGETED, VOID
 from raftpay.storage.disk import Disk
 from raftpay.storage.files import read_parts
 
@@ -55,6 +56,7 @@ class _History:
     """What is known of all rows before a segment. balances, currencies: by account number.
 
     first_row: the number of the first row ever. debits, credits, amounts: of the rows, segment by segment.
+    captured: likewise, what a successor's hold had posted before it; 0 for other rows.
     ids: all of them, in a few sorted parts.
     """
 
@@ -64,6 +66,7 @@ class _History:
     debits: list[Numbers] = field(default_factory=list)
     credits: list[Numbers] = field(default_factory=list)
     amounts: list[Ints] = field(default_factory=list)
+    captured: list[Ints] = field(default_factory=list)
     ids: list[Fingerprints] = field(default_factory=list)
 
 
@@ -160,6 +163,11 @@ def _problems(history: _History, segment: SegmentColumns) -> Iterator[str]:
     history.debits.append(numbers["debit"])
     history.credits.append(numbers["credit"])
     history.amounts.append(numbers["amount"])
+    is_successor = numbers["flags"] & SUCCESSOR == SUCCESSOR
+    if "hold_total" in numbers:
+        history.captured.append(np.where(is_successor, numbers["hold_total"] - numbers["amount"], 0))
+    else:
+        history.captured.append(np.broadcast_to(np.int64(0), len(transfers)))
     count = len(history.currencies)
     if len(transfers) and max(numbers["debit"].max(), numbers["credit"].max()) >= count:
         yield f"a row names an account that was never opened; there are {count}"
@@ -196,6 +204,26 @@ def _target_problems(history: _History, transfers: Columns) -> Iterator[str]:
     wrong |= np.where(is_reversal, debits, credits) != transfers.numbers["credit"][rows]
     if wrong.any():
         yield f"{int(wrong.sum())} rows do not match the transfer that they settle or reverse"
+    if "hold_total" in transfers.numbers:
+        yield from _successor_problems(history, transfers.numbers)
+
+
+def _successor_problems(history: _History, numbers: dict[str, Numbers]) -> Iterator[str]:
+    """Checks that each row that leaves a hold open, and no other, is followed by a hold of the rest."""
+    flags, amounts, totals = numbers["flags"], numbers["amount"], numbers["hold_total"]
+    is_part = (flags & (POST | KEEP_REST) == POST | KEEP_REST) & (amounts < numbers["target_amount"])
+    ends = np.flatnonzero(is_part | (flags & (ADJUST | VOID) == ADJUST | VOID))
+    if not np.array_equal(ends + 1, np.flatnonzero(flags & SUCCESSOR == SUCCESSOR)):
+        yield "some successors of holds are missing, or follow no adjustment or partial capture"
+        return
+    before = _picked(history.captured, numbers["link"][ends].astype(np.int64) - history.first_row)
+    total = np.where(is_part[ends], before + numbers["target_amount"][ends], totals[ends])
+    rest = total - before - np.where(is_part[ends], amounts[ends], 0)
+    wrong = (totals[ends + 1] != total) | (amounts[ends + 1] != rest)
+    for side in (numbers["debit"], numbers["credit"]):
+        wrong |= side[ends] != side[ends + 1]
+    if wrong.any():
+        yield f"{int(wrong.sum())} successors do not reserve the rest of their holds"
 
 
 def _transaction_problems(transfers: Columns) -> Iterator[str]:

@@ -36,7 +36,7 @@ cdef extern from *:
     bint read_waiting(int descriptor, char *to, size_t size, int64 offset) noexcept nogil
 
 cdef enum:
-    ID_LENGTH_MAX = 64
+    ID_LENGTH_MAX = 64 + 20  # with the number of a successor (ledger/successors.py)
     UUID_LENGTH = 36
     UUID_VERSION_PLACE = 14
     PAGE_BYTES = 4096

@@ -15,8 +15,18 @@ from raftpay.archive import chain
 from raftpay.archive.archive import Archive
 from raftpay.archive.columns import BALANCES, SegmentColumns, segment_of
 from raftpay.archive.deep import check_archive
-from raftpay.ledger import Account, Command, CreateAccounts, CreateTransactions, Ledger, Transaction, Transfer
+from raftpay.ledger import (
+    Account,
+    Command,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransfers,
+    Ledger,
+    Transaction,
+    Transfer,
+)
 from raftpay.ledger.sealed import SegmentRows
+from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.files import read_whole
 from raftpay.storage.sim_disk import SimDisk
@@ -215,3 +225,28 @@ def test_a_transaction_that_lost_a_leg_and_unreadable_metadata_are_said(column: 
     good, bad = (next(check_archive(SimDisk(), CLUSTER, STORE, unsealed=lambda _, s=s: [s])) for s in (right, wrong))
 
     assert (good.problems, [said in problem for problem in bad.problems]) == ([], [True])
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [
+        (lambda _: None, []),
+        (set_number("hold_total", 3, 81), ["1 successors do not reserve the rest of their holds"]),
+        (set_number("hold_total", 2, 51), ["2 successors do not reserve the rest of their holds"]),
+        (set_number("flags", 1, POST), ["some successors of holds are missing"]),
+    ],
+)
+def test_a_hold_must_go_on_with_its_rest(change, said) -> None:
+    ledger = Ledger()
+    events = [
+        Transfer("h", "a", "b", 50, flags=PENDING),
+        Transfer("p", "", "", 20, flags=POST | KEEP_REST, target_id="h"),
+        Transfer("r", "", "", 80, flags=ADJUST, target_id="h"),
+    ]
+    ledger.apply(Command(1, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")]), CreateTransfers(events)]))
+    segment = segment_of(ledger.open_segment().rows())
+    change(segment)
+
+    (finding,) = check_archive(SimDisk(), CLUSTER, STORE, unsealed=lambda _: [segment])
+
+    assert [problem.partition(",")[0] for problem in finding.problems] == said
