@@ -3,6 +3,7 @@
 batches: each shape against ordinary transfers, in batches of 8,190, one at a time. `ordinary` has random UUIDs and
 references, like the shapes; `headline` is the load `bulk`, with short ascending ids and no references.
 features: transfers with three pairs of metadata, and transactions of three legs, against ordinary transfers.
+stays: cards whose every hold is raised, captured in part and then in full, against ordinary transfers.
 tasks: 64 tasks on one client with a chain of three each, against the same with single transfers.
 holds: cards on a cluster with a million open holds, against one with as many ordinary transfers.
 
@@ -14,9 +15,11 @@ import argparse
 import asyncio
 import gc
 import itertools
+import random
 import sys
 import tempfile
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -27,7 +30,7 @@ import msgspec
 import uvloop
 
 from bench.cluster import ACCOUNTS, loaded_cluster, processor_s
-from raftpay import AsyncClient, Transaction, Transfer
+from raftpay import AsyncClient, Transaction, Transfer, TransferFlag
 from raftpay.drills.bench import shapes
 from raftpay.drills.bench.loads import PAYERS, Transfers
 from raftpay.drills.bench.shapes import Batch, Orders, Shape
@@ -40,7 +43,7 @@ DEADLINE_S: Final = 120.0
 QUIET_SHARE: Final = 0.15
 QUIET_EVERY_S: Final = 0.1
 QUIET_S_MAX: Final = 10.0
-PARTS: Final = ("batches", "features", "tasks", "holds")
+PARTS: Final = ("batches", "features", "stays", "tasks", "holds")
 # Calls in a turn: each takes a second or two.
 BATCH_CALLS: Final = 40
 TASK_CALLS: Final = 30_000
@@ -177,6 +180,23 @@ def with_metadata(batches: Iterator[Batch]) -> Iterator[Batch]:
         yield Batch(tagged, batch.expected)
 
 
+def stays(size: int, orders: Orders) -> Iterator[Batch]:
+    """Each hold takes a step in each of the next three batches. All steps are mixed."""
+    post, dice = TransferFlag.POST_PENDING, random.Random(1)
+    steps = ((TransferFlag.ADJUST, 20_000), (post | TransferFlag.KEEP_REST, 5_000), (post, None))
+    earlier: deque[list[Transfer]] = deque(maxlen=len(steps))
+    while True:
+        holds = shapes.POSTED.make(orders, size // (1 + len(steps)))
+        transfers = holds + [
+            Transfer(id_, "", "", amount, flags=flags, target_id=hold.id)
+            for (flags, amount), targets in zip(steps, earlier, strict=False)
+            for id_, hold in zip(shapes.random_uuids(len(targets)), targets, strict=True)
+        ]
+        dice.shuffle(transfers)
+        earlier.appendleft(holds)
+        yield Batch(transfers, bytes(len(transfers)))
+
+
 def small_calls(case: shapes.Case, orders: Orders) -> Iterator[Batch]:
     """One case in each."""
     while True:
@@ -212,6 +232,13 @@ class Comparison:
             self._measure([ordinary, tagged, whole])
         for load in (tagged, whole):
             self._compare(load, ordinary, 0.5)
+
+    def stays(self) -> None:
+        with new_cluster() as cluster:
+            ordinary, cards = self._batches("ordinary", cluster, {}), self._batches("raises and captures", cluster, {})
+            cards.source = stays(BATCH_EVENTS_MAX, self._orders)
+            self._measure([ordinary, cards])
+        self._compare(cards, ordinary, 0.5)
 
     def tasks(self) -> None:
         with new_cluster() as cluster:

@@ -13,6 +13,7 @@ from raftpay.ledger.sealed import SegmentRows
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.storage.sim_disk import SimDisk
 from tests.archive.histories import PLAIN, run
+from tests.ledger.random_cards import CardMaker
 from tests.ledger.random_commands import PENDING, VOID, CommandMaker
 from tests.ledger.real import Real
 from tests.ledger.side_by_side import SideBySide
@@ -58,7 +59,7 @@ def check_statements(pair: SideBySide, dice: Random) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(12))
 def test_books_whose_past_is_in_files_answer_as_the_twin_does(seed: int) -> None:
-    dice, maker = Random(seed), CommandMaker(has_long_batches=True)
+    dice, maker = Random(seed), (CommandMaker if seed % 3 else CardMaker)(has_long_batches=True)
     pair = SideBySide(WindowSizes(*dice.choice(((3, 7), (8, 30))), dice.choice(FIRST_NUMBERS)))
     pair.real = Real(pair.sizes, page_limit=3, sealed=OnDisk())  # type: ignore[arg-type]  # stands in for the list
 

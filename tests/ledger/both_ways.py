@@ -1,7 +1,7 @@
 """Compares the compiled ledger with the Python one, command by command: answers, digests, images, pages, sealed files.
 
 Each runs in a process of its own and makes the same random commands from a seed: everyday batches of hundreds of
-transfers of all kinds with a few odd ones among them, anything at all from CommandMaker, and damaged log entries.
+transfers of all kinds with a few odd ones among them, anything at all from CardMaker, and damaged log entries.
 Run it for as long as you like: python -m tests.ledger.both_ways --for 600
 """
 
@@ -48,6 +48,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.storage.files import finish
 from raftpay.storage.overlay import file_in_memory
+from tests.ledger.random_cards import CardMaker
 from tests.ledger.random_commands import (
     BALANCING,
     CLOSING,
@@ -59,9 +60,9 @@ from tests.ledger.random_commands import (
     POST,
     REVERSAL,
     VOID,
-    CommandMaker,
 )
 from tests.ledger.sealed_in_memory import SealedInMemory
+from tests.ledger.twin_cards import ADJUST, FORCED, KEEP_REST
 
 COMMANDS = 120
 # One odd leg takes its whole transaction to Python.
@@ -92,7 +93,7 @@ class Run:
         self.batch = dice.choice((9, 60, 700, 8000))
         self.sealed = SealedInMemory(self.first) if self.batch < 8000 else None
         self.ledger = Ledger(self.sealed, sizes=self.sizes)
-        self.maker = CommandMaker(has_long_batches=True)
+        self.maker = CardMaker(has_long_batches=True)
         self.accounts = [f"p{number}" for number in range(dice.choice((4, 40, 3000)))]
         self.ids = 0
         self.counts: Counter[str] = Counter()
@@ -108,9 +109,10 @@ class Run:
             for number, id_ in enumerate(self.accounts)
         ]
         yield self.apply(Command(1, [CreateAccounts(opened)]))
-        yield self.apply(Command(self.ledger.time + 1, self.maker.first_command().requests))
+        yield self.apply(self.maker.first_command())
         for number in range(COMMANDS):
             self.maker.time, self.maker.next_expiry = self.ledger.time, self.ledger.next_expiry
+            self.maker.pending = self.holds[-4:]
             is_everyday = self.dice.randrange(3)
             yield self.apply(self.everyday() if is_everyday else self.maker.command(self.dice))
             yield self.seal()
@@ -137,6 +139,7 @@ class Run:
             if size > 3:
                 legs = [Transfer("", self.accounts[0], self.accounts[2], 2 ** (number % 40)) for number in range(size)]
             legs = [leg if leg.flags or dice.randrange(2) else replace(leg, id="") for leg in legs]
+            legs = [replace(leg, value_date=legs[0].value_date) for leg in legs] if dice.randrange(9) else legs
             self.ids += 1
             conditions = [self.maker.condition(dice) for _ in range(dice.choice((0, 0, 0, 0, 0, 1, 2)))]
             made.append(Transaction(f"whole-{self.ids}", legs, conditions, dice.choice((None, *METADATA[:2], ESCAPED))))
@@ -179,6 +182,10 @@ class Run:
         event = self.of_any_kind(Transfer(id_, debit, credit, number % 997, code=number % 13 // 6, reference=reference))
         if number % 17 < 3:
             event = replace(event, metadata=(*METADATA[:2], ESCAPED)[number % 17])
+        if number % 41 == 0:
+            event = replace(event, value_date=self.maker.day(self.dice))
+        if number % 19 == 0 and event.flags in (0, POST, REVERSAL):
+            event = replace(event, flags=event.flags | FORCED)
         if self.dice.random() < 0.02:
             event = self.odd(event)
         (self.holds if event.flags & PENDING else self.payments).append(event)
@@ -199,6 +206,12 @@ class Run:
         if kind < 0.57 and self.payments:
             named = {"amount": dice.choice((None, 1, event.amount)), "target_id": self.earlier(self.payments).id}
             return replace(event, debit_account="", credit_account="", flags=REVERSAL, **named)
+        if kind < 0.72 and self.holds:
+            step = Transfer(
+                event.id, "", "", event.amount // 9, flags=POST | KEEP_REST, target_id=self.earlier(self.holds).id
+            )
+            total, timeout_s = dice.choice((None, event.amount, event.amount)), dice.choice((0, 0, 5, 300))
+            return step if kind < 0.65 else replace(step, flags=ADJUST, amount=total, timeout_s=timeout_s)
         return replace(event, flags=dice.choice((*BALANCING, sum(BALANCING)))) if kind > 0.95 else event
 
     def odd(self, event: Transfer) -> Transfer:

@@ -108,7 +108,7 @@ TRANSFER_CHANGES: dict[str, tuple[Any, ...]] = {
     "timeout_s": (0, 1, *LONG_TIMEOUTS),
     "timestamp": (0, 5, TIME_MAX, TIME_MAX + 1),
 }
-TRANSFER_FLAG_CHANGES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 2048)
+TRANSFER_FLAG_CHANGES = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024, 16384)
 
 
 def is_lucky(dice: Random, percent: int) -> bool:

@@ -19,11 +19,14 @@ from raftpay.ledger import (
     CreateTransferResult,
     CreateTransfers,
     CurrencyTotals,
+    HoldsQuery,
     Ledger,
     Operate,
     OperatorResult,
     Page,
     Receipt,
+    SetSetting,
+    SettingResult,
     TransferQuery,
     TransferRecord,
     UpdateAccount,
@@ -38,6 +41,10 @@ RESULTS = {CreateAccounts: CreateAccountResult, CreateTransfers: CreateTransferR
 RESULTS |= {CreateTransactions: CreateTransferResult, UpdateAccount: OperatorResult, Act: AccessResult}
 PAGES_MAX = 10_000
 USUAL_SIZES = WindowSizes()
+
+
+def results_of(request: Any) -> Any:
+    return SettingResult if isinstance(getattr(request, "change", None), SetSetting) else RESULTS[type(request)]
 
 
 class Real:
@@ -93,7 +100,7 @@ class Real:
             for event, receipt in zip(request.events, answer.receipts, strict=True)
         ]
         return [
-            (answer.timestamp, [RESULTS[type(request)](number).name.lower() for number in answer.results])
+            (answer.timestamp, [results_of(request)(number).name.lower() for number in answer.results])
             for request, answer in zip(command.requests, answers, strict=True)
         ]
 
@@ -110,6 +117,9 @@ class RealBooks:
 
     def lookup_transfer(self, transfer_id: str) -> TransferRecord | None:
         return self.ledger.lookup_transfers([transfer_id])[0]
+
+    def open_holds(self, account_id: str) -> list[TransferRecord]:
+        return self.all_pages(self.ledger.open_holds, HoldsQuery(account_id))
 
     def account_transfers(self, query: AccountQuery) -> list[TransferRecord]:
         return self.all_pages(self.ledger.account_transfers, query)

@@ -26,14 +26,16 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.machine import COMMAND_VERSION, Machine
+from tests.ledger.random_cards import CardMaker
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import RealBooks
 
 FOLDER = Path(__file__).parent / "recorded"
 SEEDS_WITH_SETTINGS = (40, 41)
 SEEDS_WITH_REPLAYS = range(42, 48)
+SEEDS_WITH_CARDS = range(45, 58)
 # The last ones have results that are rare.
-SEEDS = (*range(40), *SEEDS_WITH_SETTINGS, *SEEDS_WITH_REPLAYS, 61, 152)
+SEEDS = (*range(58), 61, 152)
 SEEDS_WITH_ACTS = 10
 COMMANDS = 50
 SIZES = (3, 7)
@@ -70,7 +72,8 @@ def new_ledger() -> Ledger:
 
 def _made(ledger: Ledger, seed: int) -> Iterator[bytes]:
     """Random commands that aim at what is in the ledger when they are asked for."""
-    dice, maker, books = Random(seed), CommandMaker(has_long_batches=True), RealBooks(ledger, page_limit=100)
+    kind = CardMaker if seed in SEEDS_WITH_CARDS else CommandMaker
+    dice, maker, books = Random(seed), kind(has_long_batches=True), RealBooks(ledger, page_limit=100)
     command = maker.first_command()
     for _ in range(COMMANDS):
         if seed < SEEDS_WITH_ACTS or seed in SEEDS_WITH_SETTINGS:

@@ -37,6 +37,7 @@ from tests.ledger.real import Real, pages
 from tests.ledger.sealed_in_memory import SealedInMemory
 from tests.ledger.twin import Twin
 from tests.ledger.twin_books import BALANCES
+from tests.ledger.twin_cards import FORCED
 
 PREFIXES = {CreateAccounts: "account", CreateTransfers: "transfer", Operate: "operator"}
 PREFIXES |= {CreateTransactions: "transfer", UpdateAccount: "operator", Act: "access"}
@@ -65,6 +66,8 @@ class SideBySide:
         self.counts: Counter[str] = Counter()
         # Images of ledgers which then went on.
         self.images: list[Kept] = []
+        # Accounts whose limit was forced.
+        self.cut: set[str] = set()
 
     def apply(self, command: Command) -> None:
         self.commands.append(command)
@@ -74,6 +77,8 @@ class SideBySide:
         assert self.real.receipts == self.second.receipts == self.twin.receipts
         for request, (_, names) in zip(command.requests, expected, strict=True):
             self.counts.update(f"{PREFIXES[type(request)]} {name}" for name in names)
+            if isinstance(request, Operate) and request.action is OperatorAction.FORCE_OVERDRAFT_LIMIT:
+                self.cut.add(request.account_id)
         self.check_state()
 
     def restore(self) -> None:
@@ -129,7 +134,7 @@ class SideBySide:
         accounts = [*twin.accounts, "nobody", ""]
         assert self.real.ledger.lookup_accounts(accounts) == [twin.lookup_account(account) for account in accounts]
         transfers = [*twin.transfers, *twin.failed, *twin.transactions, "nothing", ""]
-        assert self.real.ledger.lookup_transfers(transfers) == [twin.lookup_transfer(t) for t in transfers]
+        assert in_full(self.real.ledger.lookup_transfers(transfers)) == in_full(map(twin.lookup_transfer, transfers))
         made = {id_: one.receipt for id_, one in list(twin.transactions.items())[-2:]} | dict(
             list(twin.failed.items())[-4:]
         )
@@ -142,9 +147,13 @@ class SideBySide:
         for line in self.real.books.trial_balance():
             assert line.debits_posted == line.credits_posted
             assert line.debits_pending == line.credits_pending
+        forced = [t for t in self.twin.books.transfers.values() if t.flags & FORCED]
+        beyond = {account for t in forced for account in (t.debit_account, t.credit_account)} | self.cut
         for record in self.real.books.list_accounts(AccountsQuery()):
             balances = {name: getattr(record, name) for name in BALANCES}
             assert all(0 <= balance < 2**63 for balance in balances.values())
+            if record.id in beyond:
+                continue
             debits = record.debits_pending + record.debits_posted
             credits_ = record.credits_pending + record.credits_posted
             if record.flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
@@ -167,6 +176,8 @@ class SideBySide:
         query = AccountQuery(account, code=code, direction=direction, newest_first=newest_first, **span)
         assert real.account_transfers(query) == twin.account_transfers(query), query
         assert real.account_balances(query) == twin.account_balances(query), query
+        for holder in (account, ""):
+            assert in_full(real.open_holds(holder)) == in_full(twin.open_holds(holder)), holder
         self.check_pages(dice, "account_transfers", query)
         self.check_pages(dice, "account_balances", query)
         search = TransferQuery(
@@ -246,6 +257,11 @@ class SideBySide:
             assert fork.apply(command) == twin.apply(command)
         is_same = contents(twin) == contents(self.twin)
         assert is_same or fork.ledger.state_digest() != self.real.ledger.state_digest()
+
+
+def in_full(records: Any) -> list[Any]:
+    """With the figures that `==` ignores. The twin has none for successors."""
+    return [one if one is None or one.is_successor else msgspec.structs.astuple(one) for one in records]
 
 
 def contents(twin: Twin) -> tuple[object, ...]:

@@ -11,9 +11,9 @@ from raftpay.ledger.types import TIME_MAX
 
 # What a rolled back chain may leave behind, for it changes no answer: the order in the heap of deadlines,
 # the string objects of currencies, and whether a search has to look twice.
-WITHOUT_MEANING = {"deadlines", "shared_currencies", "is_overtaken"}
-# "names" has what "rows" has.
-ELSEWHERE = {"_accounts", "_transfers", "blocks", "names", "open", "remains"}
+WITHOUT_MEANING = {"pendings.deadlines", "accounts.shared_currencies", "transfers.is_overtaken"}
+# "names" has what "rows" has, and the endings of a block follow from its rows.
+ELSEWHERE = {"_accounts", "_transfers", "blocks", "names", "open", "remains", "_endings", "endings_known"}
 
 
 def contents(books: Books) -> dict[str, Any]:
@@ -28,7 +28,7 @@ def contents(books: Books) -> dict[str, Any]:
     cells["due"] = books.pendings.deadlines.due(TIME_MAX)
     for name, table in tables.items():
         for column in (slot for kind in type(table).__mro__[:-1] for slot in kind.__slots__):
-            if column not in WITHOUT_MEANING and column not in ELSEWHERE:
+            if f"{name}.{column}" not in WITHOUT_MEANING and column not in ELSEWHERE:
                 cells[f"{name}.{column}"] = plain(getattr(table, column))
     return cells
 

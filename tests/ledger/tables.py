@@ -7,9 +7,9 @@ when    `10s`, `10s+3ns`, `MAX-1ns`: a new command at that time. Empty: a new co
         `+`: one more event in the batch of the row above. `&`: one more request in the command of the row above.
 step    `account ID [CURRENCY] [FLAG…] [code= ref= limit= at= flags=]`; the currency is EUR unless given.
         `transfer ID DEBIT -> CREDIT AMOUNT [FLAG…] [code= ref= currency= target= timeout= at= flags=]`
-        `post ID of TARGET [AMOUNT] […]`, `void …`, `reverse …`: without AMOUNT, debit=, credit= these are empty.
+        `post ID of TARGET [AMOUNT] […]`, `void …`, `adjust …`, `reverse …`: AMOUNT, debit=, credit= may be empty.
         `meta=KEY:VALUE,…` is metadata; `update ID meta=…` removes a key that has no colon.
-        `freeze ID`, `unfreeze ID`, `limit ID AMOUNT`; `sweep`: a command without requests.
+        `freeze ID`, `unfreeze ID`, `limit ID AMOUNT [FORCED]`; `sweep`: a command without requests.
         `{1..9}` repeats a step in one batch; `x*64` is a character so many times, `<7f>` one by number, MAX 2^63-1.
         Questions: `balances of ID [at TIME]`, `see account ID`, `see transfer ID`, `transfers of ID [query]`,
         `history of ID [query]`, `transfers [query]`, `accounts [query]`, `trial CURRENCY`, `next expiry`, `counts`.
@@ -51,6 +51,7 @@ TIMES = ("timestamp", "time_from", "time_to", "created_at")
 TEXTS = ("id", "reference", "currency", "debit_account", "credit_account", "target_id", "status", "pending_status")
 TEXTS += ("direction", "prefix", "transfer_id")
 FROM_TARGET = {"post": TransferFlag.POST_PENDING, "void": TransferFlag.VOID_PENDING, "reverse": TransferFlag.REVERSAL}
+FROM_TARGET |= {"adjust": TransferFlag.ADJUST}
 ACTS = {"freeze": OperatorAction.FREEZE, "unfreeze": OperatorAction.UNFREEZE}
 KINDS = {"account": "account", "transfer": "transfer", **dict.fromkeys(FROM_TARGET, "transfer")}
 KINDS |= {"freeze": "operator", "unfreeze": "operator", "limit": "operator", "update": "operator"}
@@ -197,7 +198,8 @@ def read_event(row: Row) -> Account | Transfer | Operate | UpdateAccount:
     if verb == "update":
         return UpdateAccount(event_id, **read_options(tuple(rest)))
     if verb == "limit":
-        return Operate(OperatorAction.SET_OVERDRAFT_LIMIT, event_id, read_number(rest[0]) or 0)
+        action = OperatorAction.FORCE_OVERDRAFT_LIMIT if "FORCED" in rest else OperatorAction.SET_OVERDRAFT_LIMIT
+        return Operate(action, event_id, read_number(rest[0]) or 0)
     flag_type = AccountFlag if verb == "account" else TransferFlag
     flags = sum(flag_type[word] for word in rest if word in flag_type.__members__)
     options = read_options(tuple(word for word in rest if "=" in word))

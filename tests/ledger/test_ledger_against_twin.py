@@ -19,6 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from raftpay.ledger import Command, CreateAccountResult, CreateTransferResult, OperatorResult, Request
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
+from tests.ledger.random_cards import CardMaker
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.side_by_side import SideBySide
 
@@ -26,7 +27,7 @@ EXAMPLES_ASKED = int(os.environ.get("RAFTPAY_LEDGER_EXAMPLES", "0"))
 EXAMPLES = EXAMPLES_ASKED or 60
 STEPS = 40
 # Together they reach every result.
-SEEDS = (*range(20), 24, 27, 42, 43, 32)
+SEEDS = (*range(20), 24, 27, 42, 43, 32, 100, 101, 102, 104)
 SEED_COMMANDS = 50
 SIZES = ((1, 1), (3, 7), (8, 30))
 # Rows, slots and failed ids are numbered from 0, or pass a number of 31 or 32 bits, or of ten digits, on the way.
@@ -130,7 +131,8 @@ TestLedgerAgainstTwin = LedgerAgainstTwin.TestCase
 @cache
 def counts_of_run(seed: int) -> Counter[str]:
     """Plays a run of commands drawn with the seed, longer batches among them, and counts the results."""
-    dice, maker = Random(seed), CommandMaker(has_long_batches=True, is_recent=seed % 4 != 3)
+    kind = CardMaker if seed >= 100 and seed % 4 != 3 else CommandMaker
+    dice, maker = Random(seed), kind(has_long_batches=True, is_recent=seed % 4 != 3)
     sizes = WindowSizes(*dice.choice(SIZES), dice.choice(FIRST_NUMBERS))
     # What an old log holds is replayed under the rules of its time.
     pair = SideBySide(sizes, version=1 if seed % 4 == 3 else COMMAND_VERSION)

@@ -1,6 +1,7 @@
 """The compiled part of the ledger. The other tests of this room use it, too, unless RAFTPAY_PURE is set."""
 
 from array import array
+from datetime import date
 from itertools import groupby
 from random import Random
 
@@ -24,7 +25,14 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
-from raftpay.ledger.logged import encode_events, pack_transfers, read_command, scan_transactions, scan_transfers
+from raftpay.ledger.logged import (
+    encode_events,
+    encode_transactions,
+    pack_transfers,
+    read_command,
+    scan_transactions,
+    scan_transfers,
+)
 from raftpay.ledger.row import joined_texts
 from raftpay.ledger.rules.batches import create_batch
 from raftpay.ledger.tables.id_rows import id_rows
@@ -43,6 +51,9 @@ COMMON = (
     "POST_PENDING",
     "VOID_PENDING",
     "REVERSAL",
+    "KEEP_REST",
+    "ADJUST",
+    "FORCED",
     "LINKED",
     "LINKED_EVENT_FAILED",
     "EXISTS",
@@ -125,7 +136,7 @@ def test_a_request_that_is_scanned_can_be_decoded_and_has_those_flags() -> None:
 def test_transactions_that_are_scanned_can_be_decoded_and_damaged_ones_are_read_alike() -> None:
     legs = [Transfer("", "a", "b", 300, metadata={"é": 'a"'}), Transfer("t2", "", "", None, flags=4, target_id="t1")]
     whole = msgspec.msgpack.encode([Transaction("t", legs, metadata={"k": "v"}), Transaction("u", legs[:1])])
-    assert scan_transactions(whole) == 3
+    assert scan_transactions(whole)[0] == 3
 
     bounded = msgspec.msgpack.encode([Transaction("v", legs[:1], [Condition("a", -300, None, True)])])
     damaged = (
@@ -133,7 +144,7 @@ def test_transactions_that_are_scanned_can_be_decoded_and_damaged_ones_are_read_
     )
 
     for events in damaged:
-        count, payload = scan_transactions(events), b"\x04\x92\x01\x91\x92\x06" + events
+        count, payload = scan_transactions(events)[0], b"\x04\x92\x01\x91\x92\x06" + events
         try:
             decoded = msgspec.msgpack.decode(events, type=list[Transaction])
         except ValueError:
@@ -295,3 +306,29 @@ def test_a_client_packs_transfers_as_python_does(metadata) -> None:
 
     assert pack_transfers(transfers) == (encode_events(transfers)[1:], 5, 4)
     assert pack_transfers([*transfers, Transfer("with a space", "a", "b", 1)]) is None
+
+
+def test_legs_are_sent_without_the_empty_fields_that_an_older_leader_rejects(monkeypatch) -> None:
+    later = ({}, {"metadata": {"k": "v"}}, {"value_date": date(2028, 2, 29)})
+    legs = [Transfer("", "a", "b", 1, **fields) for fields in later]
+    events = [Transaction("t", legs, [Condition("a", 0)], {"k": "v"}), Transaction("u", legs[:1])]
+
+    packed = native.applying.pack_transactions(msgspec.msgpack.encode(events))
+
+    assert [len(leg) for leg in msgspec.msgpack.decode(packed)[0][1]] == [11, 12, 13]
+    assert pack_transfers(legs)[0] == encode_events(legs)[1:]
+    monkeypatch.setattr(native, "IS_COMPILED", False)
+    assert packed == encode_transactions(events)
+
+
+def test_dates_are_read_as_msgspec_reads_them() -> None:
+    ledger, sent = Ledger(), []
+    ledger.apply(Command(2**62, [CreateAccounts([Account("a", "EUR"), Account("b", "EUR")])]))
+    for text in (f"{y}-{m:02}-{d:02}" for y in (1971, 2000, 2027, 2028, 2099) for m in range(14) for d in range(33)):
+        event = Transfer(text, "a", "b", 1, value_date=text)
+        sent += [event] * scan_transfers(msgspec.msgpack.encode([event]))[0]
+
+    ledger.apply(Command(ledger.time + 1, [CreateTransfers(sent)]))
+
+    assert len(sent) == ledger.compiled_count == 5 * 365 + 2
+    assert all(str(one.value_date) == one.id for one in ledger.lookup_transfers([event.id for event in sent]))

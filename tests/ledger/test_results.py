@@ -42,6 +42,7 @@ overflows_debits overflows_credits overflows_timeout exceeds_credits exceeds_deb
 exists_with_different_metadata metadata_invalid maker_only_transfer_must_be_pending target_not_permitted
 id_belongs_to_a_transfer exists_with_different_legs exists_with_different_conditions legs_invalid leg_id_taken
 reversed_transaction_not_found condition_invalid condition_account_not_found condition_not_met
+exists_with_different_value_date value_date_out_of_range period_closed total_below_captured account_not_empty
 """.split()
 OPERATOR_NAMES = [
     "done",

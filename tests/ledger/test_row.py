@@ -5,9 +5,10 @@ from random import Random
 
 import msgspec
 import pytest
+from msgspec.structs import astuple
 
 from raftpay.ledger import Account, Command, CreateAccounts, CreateTransfers, Ledger, Transfer, TransferFlag
-from raftpay.ledger.row import joined_texts
+from raftpay.ledger.row import columns_of, joined_texts
 from raftpay.ledger.snapshot.image import _packed_rows
 from raftpay.ledger.snapshot.image_format import PART_ROWS, RemainsPart, packed_message, read_image
 from raftpay.ledger.snapshot.window import WindowSizes
@@ -53,4 +54,5 @@ def test_an_image_has_the_open_holds_of_dropped_blocks_in_full_parts(open_count:
     parts = [part for part in read_image([image])[1] if isinstance(part, RemainsPart)]
     assert [row for part in parts for row in part.movements] == sealed.movements[1 : open_count + 1]
     assert all(len(part.movements) == PART_ROWS for part in parts[:-1])
-    assert all(packed_message(part) in image for part in parts)
+    stored = (RemainsPart([astuple(row)[: 1 + len(columns_of(4))] for row in part.movements]) for part in parts)
+    assert all(packed_message(part) in image for part in stored)

@@ -32,8 +32,9 @@ def test_scenario(scenario: Scenario, side: str) -> None:
 def test_the_tables_have_a_row_for_every_result(kind: str) -> None:
     names = {row.expected for scenario in SCENARIOS for row in scenario.rows if row.kind == kind}
 
-    # The tables know no callers and no transactions: see test_transactions.py.
-    assert names == {one.name.lower() for one in RESULTS[kind] if one < CreateTransferResult.TARGET_NOT_PERMITTED}
+    # The tables know no callers, transactions or days: see test_transactions.py and test_cards.py.
+    elsewhere = range(CreateTransferResult.TARGET_NOT_PERMITTED, CreateTransferResult.PERIOD_CLOSED + 1)
+    assert names == {one.name.lower() for one in RESULTS[kind] if one not in elsewhere}
 
 
 def test_no_two_scenarios_have_the_same_name() -> None:

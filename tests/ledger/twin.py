@@ -35,7 +35,9 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.tables.pendings import EXPIRIES_PER_COMMAND_MAX
 from raftpay.ledger.types import COMMAND_VERSION
+from tests.ledger import twin_cards as cards
 from tests.ledger.twin_books import Books, expires_at, is_id, is_metadata
+from tests.ledger.twin_cards import ADJUST, FORCED, KEEP_REST, TAKE_REST
 from tests.ledger.twin_transactions import refusal, transact
 
 # Class state: recorded against the id, so that a later request under the same id can never become a payment.
@@ -56,6 +58,8 @@ RECORDED = (
     "reversed_transaction_not_found",
     "condition_account_not_found",
     "condition_not_met",
+    "value_date_out_of_range",
+    "account_not_empty",
 )
 # Of these since version 2 of commands.
 OVERFLOWS = (
@@ -120,17 +124,20 @@ def account_form_fault(a: Account) -> str:
 
 
 def transfer_form_fault(t: Transfer) -> str:
-    kinds = sum(1 for kind in (PENDING, POST, VOID, REVERSAL) if t.flags & kind)
-    has_target = bool(t.flags & (POST | VOID | REVERSAL))
+    kinds = sum(1 for kind in (PENDING, POST, VOID, ADJUST, REVERSAL) if t.flags & kind)
+    has_target = bool(t.flags & (POST | VOID | ADJUST | REVERSAL))
+    is_amount_wrong = not has_target if t.amount is None else not 0 <= t.amount <= AMOUNT_MAX
 
     def is_account_wrong(account_id: str) -> bool:
         if t.flags & REVERSAL:
             return account_id != ""
-        return not is_id(account_id) and not (account_id == "" and t.flags & (POST | VOID))
+        return not is_id(account_id) and not (account_id == "" and has_target)
 
     return first(
         {
-            "flags_are_mutually_exclusive": kinds > 1 or (has_target and t.flags & (BALANCING | CLOSING)),
+            "flags_are_mutually_exclusive": kinds > 1
+            or cards.are_exclusive(t.flags)
+            or (has_target and t.flags & (BALANCING | CLOSING)),
             "debit_account_id_invalid": is_account_wrong(t.debit_account),
             "credit_account_id_invalid": is_account_wrong(t.credit_account),
             "accounts_must_be_different": t.debit_account == t.credit_account != "",
@@ -138,9 +145,9 @@ def transfer_form_fault(t: Transfer) -> str:
             "target_id_must_not_be_empty": has_target and not t.target_id,
             "target_id_invalid": has_target and not is_id(t.target_id),
             "target_id_must_be_different": t.target_id == t.id,
-            "timeout_reserved_for_pending_transfer": t.timeout_s and not t.flags & PENDING,
+            "timeout_reserved_for_pending_transfer": t.timeout_s and not t.flags & (PENDING | ADJUST),
             "closing_transfer_must_be_pending": t.flags & CLOSING and not t.flags & PENDING,
-            "amount_invalid": not has_target if t.amount is None else not 0 <= t.amount <= AMOUNT_MAX,
+            "amount_invalid": t.amount is not None if t.flags & TAKE_REST else is_amount_wrong,
             "reference_invalid": len(t.reference) > REFERENCE_LENGTH_MAX,
             "code_invalid": not 0 <= t.code <= CODE_MAX,
             "metadata_invalid": not is_metadata(t.metadata),
@@ -180,7 +187,7 @@ class Twin:
         if isinstance(request, UpdateAccount):
             return [self._update(request)]
         if isinstance(request, Act):
-            return [self._grant(request, now)]
+            return [self._grant(request, now) if isinstance(request.change, Access) else self._set_period(request, now)]
         if isinstance(request, CreateTransactions):
             made = [transact(self, event, now + i) for i, event in enumerate(request.events)]
             self.receipts += [receipt for _, receipt in made]
@@ -209,6 +216,19 @@ class Twin:
         if known is not None and entry.role:
             return "name_taken"
         books.access[entry.name] = structs.replace(entry, accounts=(known or entry).accounts)
+        return self._record(act, now)
+
+    def _set_period(self, act: Act, now: int) -> str:
+        name, number = act.change.key.removeprefix("period/"), int(act.change.value)
+        if self.books.period.get(name) == number:
+            return "done"
+        if fault := cards.period_fault(self.books, act.change, now):
+            return fault
+        self.books.period[name] = number
+        return self._record(act, now)
+
+    def _record(self, act: Act, now: int) -> str:
+        books = self.books
         opened_at = max(account.timestamp for account in books.accounts.values())
         for id_ in (ACTS, "raftpay people"):
             if id_ not in books.accounts:
@@ -257,9 +277,9 @@ class Twin:
 
     def _expire(self, now: int) -> None:
         pendings = self.books.open_pendings()
-        due = [t for t in pendings if t.timeout_s and expires_at(t, t.timestamp) <= now]
+        due = [t for t in pendings if t.timeout_s and self.books.deadline(t) <= now]
         # A stable sort: of two that are due at the same instant, the one created first.
-        due.sort(key=lambda t: expires_at(t, t.timestamp))
+        due.sort(key=self.books.deadline)
         for pending in due[:EXPIRIES_PER_COMMAND_MAX]:
             self.books.ended[pending.id] = "expired"
             self.books.remember((pending.debit_account, pending.credit_account), now, "")
@@ -269,12 +289,13 @@ class Twin:
         books, account = self.books, self.books.accounts.get(act.account_id)
         if account is None:
             return "account_not_found"
-        if act.action == OperatorAction.SET_OVERDRAFT_LIMIT:
+        if act.action in (OperatorAction.SET_OVERDRAFT_LIMIT, OperatorAction.FORCE_OVERDRAFT_LIMIT):
             limited = account.flags & DEBITS_LIMITED
             if not limited or not 0 <= act.overdraft_limit <= AMOUNT_MAX:
                 return "overdraft_limit_invalid"
             now = books.balances(account.id)
-            if now["debits_pending"] + now["debits_posted"] > now["credits_posted"] + act.overdraft_limit:
+            is_below = now["debits_pending"] + now["debits_posted"] > now["credits_posted"] + act.overdraft_limit
+            if is_below and act.action == OperatorAction.SET_OVERDRAFT_LIMIT:
                 return "overdraft_limit_below_use"
             books.limits[account.id] = act.overdraft_limit
         else:
@@ -304,7 +325,8 @@ class Twin:
             name, stored = ("linked_event_chain_open", None) if is_open and is_last else judge(*event)
             if name != "created":
                 self.books = before
-                if name in RECORDED or (name in OVERFLOWS and self.version > 1):
+                is_part = name == "exceeds_pending_transfer_amount" and event[0].flags & KEEP_REST
+                if name in RECORDED or is_part or (name in OVERFLOWS and self.version > 1):
                     self.books.failed.setdefault(event[0].id, refusal(name) if self.version >= 4 else Receipt())
                 names = ["linked_event_failed"] * len(chain)
                 names[i] = name
@@ -321,10 +343,17 @@ class Twin:
             books.metadata[stored.id], books.openers[stored.id] = stored.metadata or {}, self.caller
             books.remember((stored.id,), stored.timestamp, "")
             return
+        reserved = books.transfers[stored.target_id].amount if stored.target_id else 0
+        rest = reserved - stored.amount
+        if stored.flags & ADJUST:
+            rest, books.totals[stored.id] = stored.amount - books.captured(stored.target_id), stored.amount
+            stored = structs.replace(stored, flags=stored.flags | VOID, amount=reserved)
         books.transfers[stored.id], books.makers[stored.id] = stored, self.caller
         if stored.flags & (POST | VOID):
             books.ended[stored.target_id] = "posted" if stored.flags & POST else "voided"
         books.remember((stored.debit_account, stored.credit_account), stored.timestamp, stored.id)
+        if stored.flags & ADJUST or (stored.flags & KEEP_REST and rest > 0):
+            cards.keep_successor(books, stored, rest)
 
     # What is asked of an account.
 
@@ -338,9 +367,12 @@ class Twin:
             or account_form_fault(a)
         )
         last = max((known.timestamp for known in self.books.accounts.values()), default=0)
-        if not fault and is_imported and a.timestamp <= last:
+        if not fault and is_imported and (a.timestamp <= last or self._is_locked(a)):
             fault = "imported_event_timestamp_must_not_regress"
         return (fault, None) if fault else ("created", structs.replace(a, timestamp=a.timestamp or time))
+
+    def _is_locked(self, event: Account | Transfer) -> bool:
+        return cards.is_closed(self.books, cards.day_of(self.books, event.timestamp))
 
     def _same_account(self, a: Account) -> str:
         known = self.books.accounts.get(a.id)
@@ -357,18 +389,27 @@ class Twin:
         is_imported = bool(t.flags & TransferFlag.IMPORTED)
         fault = (
             batch_fault(t, time, is_imported=is_imported, is_import_batch=is_import_batch)
-            or ("reserved_flag" if t.flags >= (2048 if self.version >= 4 else 1024) else "")
+            or ("reserved_flag" if t.flags & ~{5: 2047 | cards.NEW_FLAGS, 4: 2047}.get(self.version, 1023) else "")
             or ("" if is_id(t.id) else "id_invalid")
             or self._same_transfer(t)
             or ("id_already_failed" if t.id in self.books.failed else "")
             or transfer_form_fault(t)
+            or cards.date_fault(self.books, t, time)
             or self._names_fault(t, time)
         )
         if fault:
             return self._told(fault, t), None
+        if t.flags & TAKE_REST:
+            t = structs.replace(t, flags=t.flags - TAKE_REST, amount=self._rest(t))
         stored = self._filled_in(structs.replace(t, timestamp=t.timestamp or time))
         fault = self._import_fault(stored) or self._account_state_fault(stored) or self._room_fault(stored, time)
         return (self._told(fault, t), None) if fault else ("created", stored)
+
+    def _rest(self, t: Transfer) -> int:
+        if t.flags & REVERSAL:
+            return self.books.transfers[t.target_id].amount - self.books.reversed_amount(t.target_id)
+        now = self.books.balances(t.debit_account)
+        return max(0, now["credits_posted"] - now["debits_posted"] - now["debits_pending"])
 
     def _same_transfer(self, t: Transfer) -> str:
         books, known = self.books, self.books.transfers.get(t.id)
@@ -383,16 +424,20 @@ class Twin:
     def compared(self, t: Transfer, known: Transfer) -> str:
         if not self.sees(known):
             return "exists_with_different_debit_account"
-        from_target = t.flags & (POST | VOID | REVERSAL)
-        if t.flags & BALANCING:
+        from_target = t.flags & (POST | VOID | ADJUST | REVERSAL)
+        if t.flags & TAKE_REST:
+            same_amount = t.amount is None and not (known.flags & REVERSAL and self._rest(known))
+        elif known.flags & ADJUST:
+            same_amount = t.amount in (None, self.books.totals[known.id])
+        elif t.flags & BALANCING:
             same_amount = t.amount is not None and known.amount <= t.amount
-        elif from_target and t.amount is None and known.flags == t.flags and known.target_id == t.target_id:
-            same_amount = known.amount == self.books.transfers[t.target_id].amount
+        elif from_target and t.amount is None and known.flags == t.flags:
+            same_amount = known.amount == self.books.transfers[known.target_id].amount
         else:
             same_amount = known.amount == t.amount
         comparisons = {
-            "flags": t.flags == known.flags,
-            "target_id": t.target_id == known.target_id,
+            "flags": t.flags & ~TAKE_REST == known.flags - (VOID if known.flags & ADJUST else 0),
+            "target_id": t.target_id == known.target_id.split(" ")[0],
             "timeout": t.timeout_s == known.timeout_s,
             "debit_account": t.debit_account == known.debit_account or (from_target and not t.debit_account),
             "credit_account": t.credit_account == known.credit_account or (from_target and not t.credit_account),
@@ -401,6 +446,7 @@ class Twin:
             "currency": t.currency in ("", known.currency),
             "code": known.code == self._own_or_targets(t, "code"),
             "metadata": not t.metadata or t.metadata == known.metadata,
+            "value_date": t.value_date in (None, known.value_date or cards.day_of(self.books, known.timestamp)),
         }
         return next((f"exists_with_different_{name}" for name, is_same in comparisons.items() if not is_same), "exists")
 
@@ -412,7 +458,7 @@ class Twin:
 
     def _names_fault(self, t: Transfer, time: int) -> str:
         """Whether the accounts and the target that the transfer names are there and fit."""
-        if t.flags & (POST | VOID):
+        if t.flags & (POST | VOID | ADJUST):
             return self._pending_fault(t, time)
         if t.flags & REVERSAL:
             return self._reversal_fault(t)
@@ -426,7 +472,7 @@ class Twin:
         return "" if t.currency in ("", debit.currency) else "transfer_must_have_the_same_currency_as_accounts"
 
     def _pending_fault(self, t: Transfer, time: int) -> str:
-        target = self.books.transfers.get(t.target_id)
+        target = self.books.newest(t.target_id)
         if target is None or not self.sees(target):
             return "pending_transfer_not_found"
         if not target.flags & PENDING:
@@ -434,17 +480,21 @@ class Twin:
         for name in ("debit_account", "credit_account", "currency", "code"):
             if getattr(t, name) and getattr(t, name) != getattr(target, name):
                 return f"pending_transfer_has_different_{name}"
-        if t.amount is not None and t.amount > target.amount:
+        if t.amount is not None and t.amount > target.amount and not t.flags & (FORCED | ADJUST):
             return "exceeds_pending_transfer_amount"
         if t.flags & VOID and t.amount is not None and t.amount < target.amount:
             return "pending_transfer_has_different_amount"
         end = self.books.ended.get(target.id)
         if end in ("posted", "voided"):
             return f"pending_transfer_already_{end}"
-        is_late = target.timeout_s and time >= expires_at(target, target.timestamp)
+        is_late = target.timeout_s and time >= self.books.deadline(target)
         if end == "expired" or is_late:
             return "pending_transfer_expired"
-        return "" if self._may_end(t, target) else "target_not_permitted"
+        is_debit = t.flags & ADJUST and cards.grows(self.books, t, time)
+        if not self._may_end(t, target) or (is_debit and not self._owns(target.debit_account)):
+            return "target_not_permitted"
+        is_low = t.flags & ADJUST and t.amount is not None and t.amount < self.books.captured(target.id)
+        return "total_below_captured" if is_low else ""
 
     def _reversal_fault(self, t: Transfer) -> str:
         target = self.books.transfers.get(t.target_id)
@@ -456,14 +506,15 @@ class Twin:
             return "reversed_transfer_not_posted"
         if not self._owns(target.credit_account):
             return "target_not_permitted"
-        amount = target.amount if t.amount is None else t.amount
+        amount = 1 if t.flags & TAKE_REST else target.amount if t.amount is None else t.amount
         is_more = amount + self.books.reversed_amount(target.id) > target.amount
         return "exceeds_reversible_amount" if is_more else ""
 
     def _filled_in(self, t: Transfer) -> Transfer:
         """The transfer as it is stored: what it left to its target or accounts is filled in."""
-        if t.flags & (POST | VOID | REVERSAL):
-            target = self.books.transfers[t.target_id]
+        if t.flags & (POST | VOID | ADJUST | REVERSAL):
+            target = self.books.newest(t.target_id)
+            whole = target.amount + (self.books.captured(target.id) if t.flags & ADJUST else 0)
             debit, credit = target.debit_account, target.credit_account
             if t.flags & REVERSAL:
                 debit, credit = credit, debit
@@ -471,7 +522,8 @@ class Twin:
                 t,
                 debit_account=debit,
                 credit_account=credit,
-                amount=target.amount if t.amount is None else t.amount,
+                amount=whole if t.amount is None else t.amount,
+                target_id=target.id,
                 currency=target.currency,
                 reference=self._own_or_targets(t, "reference"),
                 code=self._own_or_targets(t, "code"),
@@ -493,9 +545,10 @@ class Twin:
         if not t.flags & TransferFlag.IMPORTED:
             return ""
         last_expiry_at = self.books.last_expiry_at if self.version > 1 else 0
-        if t.timestamp <= max([last_expiry_at, *(known.timestamp for known in self.books.transfers.values())]):
+        last = max([last_expiry_at, *(known.timestamp for known in self.books.transfers.values())])
+        if t.timestamp <= last or self._is_locked(t):
             return "imported_event_timestamp_must_not_regress"
-        if t.flags & (POST | VOID | REVERSAL):
+        if t.flags & (POST | VOID | ADJUST | REVERSAL):
             return ""
         if t.timestamp <= self.books.accounts[t.debit_account].timestamp:
             return "imported_event_timestamp_must_postdate_debit_account"
@@ -504,26 +557,33 @@ class Twin:
         return "imported_event_timeout_must_be_zero" if t.timeout_s else ""
 
     def _account_state_fault(self, t: Transfer) -> str:
-        if t.flags & VOID:
+        is_closing = t.target_id and self.books.transfers[t.target_id].flags & CLOSING
+        if t.flags & VOID or (t.flags & ADJUST and not is_closing and not cards.grows(self.books, t, t.timestamp)):
             return ""
-        if self.books.frozen.get(t.debit_account):
+        if is_closing and t.flags & FORCED and not t.flags & KEEP_REST:
+            return cards.final_fault(self.books, t)
+        if self.books.frozen.get(t.debit_account) and not t.flags & FORCED:
             return "debit_account_frozen"
-        if self.books.frozen.get(t.credit_account):
+        if self.books.frozen.get(t.credit_account) and not t.flags & FORCED:
             return "credit_account_frozen"
         if self.books.is_closed(t.debit_account):
             return "debit_account_already_closed"
         return "credit_account_already_closed" if self.books.is_closed(t.credit_account) else ""
 
     def _room_fault(self, t: Transfer, time: int) -> str:
-        if t.flags & (POST | VOID):
-            return ""
+        if t.flags & ADJUST and expires_at(t, time) > TIME_MAX:
+            return "overflows_timeout"
+        if t.flags & (POST | VOID | ADJUST):
+            t = structs.replace(t, amount=cards.more_reserved(self.books, t), flags=t.flags & FORCED or PENDING)
+            if t.amount <= 0:
+                return ""
         dr, cr = self.books.balances(t.debit_account), self.books.balances(t.credit_account)
         debits_pending, credits_pending = dr["debits_pending"] + t.amount, cr["credits_pending"] + t.amount
         debits_posted, credits_posted = dr["debits_posted"] + t.amount, cr["credits_posted"] + t.amount
         debits, credits = dr["debits_pending"] + debits_posted, cr["credits_pending"] + credits_posted
         debits_most = dr["credits_posted"] + self.books.limit(t.debit_account)
-        debit_flags = self.books.accounts[t.debit_account].flags
-        credit_flags = self.books.accounts[t.credit_account].flags
+        debit_flags = 0 if t.flags & FORCED else self.books.accounts[t.debit_account].flags
+        credit_flags = 0 if t.flags & FORCED else self.books.accounts[t.credit_account].flags
         return first(
             {
                 "overflows_debits_pending": t.flags & PENDING and debits_pending > AMOUNT_MAX,

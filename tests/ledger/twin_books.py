@@ -9,6 +9,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec import structs
+
 from raftpay.ledger import (
     Access,
     Account,
@@ -28,6 +30,7 @@ from raftpay.ledger import (
 SECOND = 10**9
 # Plain integers: an IntFlag costs a microsecond at each test of a bit.
 PENDING = int(TransferFlag.PENDING)
+POST = int(TransferFlag.POST_PENDING)
 VOID = int(TransferFlag.VOID_PENDING)
 REVERSAL = int(TransferFlag.REVERSAL)
 CLOSING_DEBIT = int(TransferFlag.CLOSING_DEBIT)
@@ -68,6 +71,9 @@ class Books:
     limits: dict[str, int] = field(default_factory=dict)  # as the operator set them
     history: list[tuple[str, BalanceRecord]] = field(default_factory=list)  # account → its balances since then
     last_expiry_at: int = 0
+    deadlines: dict[str, int] = field(default_factory=dict)  # successor → when it expires, or 0
+    totals: dict[str, int] = field(default_factory=dict)  # successor or adjustment → hold_total
+    period: dict[str, int] = field(default_factory=dict)  # "closed" and "offset"
 
     def copy(self) -> "Books":
         return Books(*[type(part)(part) for part in vars(self).values()])
@@ -89,8 +95,29 @@ class Books:
     def open_pendings(self) -> Iterator[Transfer]:
         return (t for t in self.transfers.values() if t.flags & PENDING and t.id not in self.ended)
 
+    def rows_of(self, hold_id: str) -> list[Transfer]:
+        """A hold and its successors, by the id of any of them."""
+        rows = [self.transfers[hold_id.split()[0]]]
+        while successor := self.transfers.get(f"{rows[0].id} {len(rows)}"):
+            rows.append(successor)
+        return rows
+
+    def newest(self, target_id: str) -> Transfer | None:
+        known = self.transfers.get(target_id)
+        return self.rows_of(target_id)[-1] if known and known.flags & PENDING else known
+
+    def captures(self, hold_id: str) -> list[Transfer]:
+        ids = [row.id for row in self.rows_of(hold_id)]
+        return [t for t in self.transfers.values() if t.flags & POST and t.target_id in ids]
+
+    def captured(self, hold_id: str) -> int:
+        return sum(t.amount for t in self.captures(hold_id))
+
+    def deadline(self, hold: Transfer) -> int:
+        return self.deadlines.get(hold.id, expires_at(hold, hold.timestamp) if hold.timeout_s else 0)
+
     def next_expiry(self) -> int | None:
-        return min((expires_at(t, t.timestamp) for t in self.open_pendings() if t.timeout_s), default=None)
+        return min((self.deadline(t) for t in self.open_pendings() if t.timeout_s), default=None)
 
     def counts(self) -> dict[str, int]:
         pendings = sum(1 for _ in self.open_pendings())
@@ -104,7 +131,8 @@ class Books:
         return bool(self.accounts[account_id].flags & CLOSED) or any(
             (t.flags & CLOSING_DEBIT and t.debit_account == account_id)
             or (t.flags & CLOSING_CREDIT and t.credit_account == account_id)
-            for t in self.open_pendings()
+            for t in self.transfers.values()
+            if self.ended.get(t.id) in (None, "posted")
         )
 
     def status(self, account_id: str) -> str:
@@ -139,6 +167,25 @@ class Books:
         )
 
     def lookup_transfer(self, transfer_id: str) -> TransferRecord | None:
+        record = self.row(transfer_id)
+        if record is None or record.flags & VOID or (record.flags & PENDING and " " in record.id):
+            return record
+        if not record.flags & PENDING:
+            return structs.replace(record, refunded=self.reversed_amount(transfer_id))
+        newest = self.newest(transfer_id)
+        return structs.replace(
+            record,
+            pending_status=self.ended.get(newest.id, "pending"),
+            captured=self.captured(transfer_id),
+            remaining=0 if newest.id in self.ended else newest.amount,
+            expires_at=self.deadline(newest),
+        )
+
+    def open_holds(self, account_id: str) -> list[TransferRecord]:
+        holds = (t for t in self.open_pendings() if account_id in ("", t.debit_account, t.credit_account))
+        return [self.lookup_transfer(t.id.split()[0]) for t in holds]
+
+    def row(self, transfer_id: str) -> TransferRecord | None:
         transfer = self.transfers.get(transfer_id)
         return transfer and TransferRecord(
             id=transfer.id,
@@ -156,12 +203,14 @@ class Books:
             metadata=transfer.metadata or {},
             by=self.makers[transfer_id],
             transaction_id=self.transaction_of.get(transfer_id, ""),
+            value_date=transfer.value_date,
+            hold_total=self.totals.get(transfer_id, 0),
         )
 
     def account_transfers(self, query: AccountQuery) -> list[TransferRecord]:
         sides = {"debit": ["debit_account"], "credit": ["credit_account"], "": ["debit_account", "credit_account"]}
         found = [
-            self.lookup_transfer(t.id)
+            self.row(t.id)
             for t in self.transfers.values()
             if query.account_id in [getattr(t, side) for side in sides[query.direction]]
             and query.time_from <= t.timestamp <= query.time_to
@@ -179,7 +228,7 @@ class Books:
 
     def query_transfers(self, query: TransferQuery) -> list[TransferRecord]:
         found = [
-            self.lookup_transfer(t.id)
+            self.row(t.id)
             for t in self.transfers.values()
             if query.reference in (None, t.reference)
             and query.code in (None, t.code)

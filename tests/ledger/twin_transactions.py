@@ -60,6 +60,8 @@ def _form_refusal(t: Transaction) -> Receipt | None:
             return refusal("legs_invalid", leg=i)
         if leg.timestamp:
             return refusal("timestamp_must_be_zero", leg=i)
+        if leg.value_date != t.legs[0].value_date:
+            return refusal("legs_invalid", leg=i)
     for i, condition in enumerate(t.conditions):
         low, high = condition.balance_min, condition.balance_max
         is_empty = (low, high) == (None, None) or (low is not None and high is not None and low > high)
@@ -83,9 +85,13 @@ def _attempt(twin: "Twin", t: Transaction, time: int) -> Receipt:
         for leg in undone[::-1]:
             is_hold = books.transfers[leg.id].flags & TransferFlag.PENDING
             kind = TransferFlag.VOID_PENDING if is_hold else TransferFlag.REVERSAL
-            is_settled_here = is_hold and any(books.transfers[other.id].target_id == leg.id for other in undone)
+            newest = books.newest(leg.id)
+            parts = [one for one in books.captures(leg.id) if one.amount and one.target_id != newest.id]
+            if twin.sees(newest) and any(books.transaction_of.get(one.id) != t.reverses for one in parts):
+                return refusal("pending_transfer_already_posted")
+            is_settled_here = is_hold and any(books.transfers[other.id].target_id == newest.id for other in undone)
             is_void = books.transfers[leg.id].flags & TransferFlag.VOID_PENDING
-            if not is_void and not is_settled_here and books.ended.get(leg.id) not in ("voided", "expired"):
+            if not is_void and not is_settled_here and books.ended.get(newest.id) not in ("voided", "expired"):
                 legs.append(Transfer("", "", "", None, flags=int(kind), target_id=leg.id))
         if not legs:
             return refusal("reversed_transfer_not_posted")
@@ -98,8 +104,8 @@ def _attempt(twin: "Twin", t: Transaction, time: int) -> Receipt:
         if stored is None:
             return refusal(name, leg=i)
         twin.keep(stored)
-        books.transaction_of[leg.id] = t.id
-        moved.append(MovedLeg(leg.id, stored.debit_account, stored.credit_account, stored.amount))
+        books.transaction_of[leg.id] = books.transaction_of[next(reversed(books.transfers))] = t.id
+        moved.append(MovedLeg(leg.id, stored.debit_account, stored.credit_account, books.transfers[leg.id].amount))
     for i, condition in enumerate(t.conditions):
         if condition.account_id not in books.accounts:
             return refusal("condition_account_not_found", condition=i)

@@ -1,5 +1,8 @@
 """A limited token keeps the rights that it was granted, and learns only what the guide lists."""
 
+import asyncio
+from datetime import date
+
 import pytest
 
 from raftpay import new_id
@@ -14,7 +17,9 @@ from raftpay.ledger import (
     Condition,
     CreateAccounts,
     CreateTransfers,
+    HoldsQuery,
     Ledger,
+    OperatorAction,
     Transaction,
     Transfer,
     TransferQuery,
@@ -24,6 +29,7 @@ from tests.node.cluster import run_scenario
 from tests.node.test_limited import TILL, F, R, hold, results, settle, with_shop
 
 INCOMING = Transfer("incoming", "a", TILL, 5, flags=F.PENDING)
+FORCED = Transfer("forced", TILL, "a", 5000, flags=F.FORCED)
 
 
 def ending(flags=F.POST_PENDING):
@@ -60,12 +66,21 @@ def test_rights_can_be_withheld_one_by_one(tmp_path):
     run_scenario(scenario)
 
 
-def test_nothing_is_granted_while_a_node_could_not_withhold_the_right(tmp_path, monkeypatch):
+def test_nothing_new_is_granted_or_sent_while_a_node_could_not_apply_it(tmp_path, monkeypatch):
     async def scenario():
         monkeypatch.setattr("raftpay.node.node.COMMAND_VERSION", 4)
         async with with_shop(tmp_path) as ledger:
             with pytest.raises(Rejected, match="command version 5"):
                 await ledger.admin.add_access("shop", Role.PAYER, accounts="shop:", without=["capture"])
+            for new in (FORCED, ending(F.ADJUST), Transfer("d", "a", "b", 1, value_date=date(2020, 1, 1))):
+                with pytest.raises(Rejected, match="command version 5"):
+                    await ledger.admin.create_transfer(new)
+                with pytest.raises(Rejected, match="command version 5"):
+                    await ledger.admin.create_transaction(Transaction("t", [new]))
+            with pytest.raises(Rejected, match="command version 5"):
+                await ledger.admin.operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, TILL, overdraft_limit=0)
+            with pytest.raises(Rejected, match="command version 5"):
+                await ledger.admin.add_access("cards", Role.PAYER, extra=["force"])
             assert not await ledger.admin.list_access()
 
     run_scenario(scenario)
@@ -113,5 +128,59 @@ def test_neither_cursors_nor_failing_reversals_tell_of_other_accounts(tmp_path):
                 with pytest.raises(Rejected, match="pay 'loan'"):
                     await shop.create_transaction(trial)
             assert await shop.reverse_transaction("t", "lent")
+
+    run_scenario(scenario)
+
+
+def test_only_a_token_that_was_granted_it_may_force(tmp_path):
+    async def scenario():
+        async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
+            admin = ledger.admin
+            tokens = [await admin.add_access(f"p{n}", Role.PAYER, extra=["force"] * n) for n in (0, 1)]
+
+            async with await ledger.bearer(tokens[0]) as payer, await ledger.bearer(tokens[1]) as cards:
+                for client in (shop, payer):
+                    # The second of each pair is decoded, not scanned.
+                    for events in ([FORCED], [Transfer("é", TILL, "a", 1), FORCED]):
+                        with pytest.raises(Rejected, match="may not send FORCED"):
+                            await client.create_transfers(events)
+                    for conditions in ([], [Condition(TILL, -(10**6))]):
+                        with pytest.raises(Rejected, match="may not send FORCED"):
+                            await client.create_transaction(Transaction("t", [FORCED], conditions))
+                bounded = await cards.create_transaction(Transaction("t", [FORCED], [Condition(TILL, 0)]))
+                assert bounded.result is R.CONDITION_NOT_MET
+                assert await results(cards, FORCED) + await results(admin, FORCED) == [R.CREATED, R.EXISTS]
+                # Concurrent calls share a request, but not its refusal.
+                calls = map(payer.create_transfer, (hold("1", amount=0), FORCED, INCOMING))
+                *_, refused, made = await asyncio.gather(*calls, return_exceptions=True)
+                assert (type(refused), made.result) == (Rejected, R.CREATED)
+
+            assert (await admin.list_access())[-1] == AccessInfo("p1", "payer", "", (), ("force",))
+            with pytest.raises(Rejected, match="only a payer for all accounts"):
+                await admin.add_access("mint", Role.PAYER, accounts="shop:", extra=["force"])
+
+    run_scenario(scenario)
+
+
+def test_a_limited_token_lists_and_adjusts_only_what_is_its_own(tmp_path):
+    async def scenario():
+        async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
+            assert await shop.create_transfer(hold("own"))
+            assert await ledger.admin.create_transfers(
+                [INCOMING, hold("reserve"), Transfer("foreign", "a", "b", 5, flags=F.PENDING)]
+            )
+
+            page = await shop.open_holds(HoldsQuery(limit=3))
+            assert ([one.id for one in page.items], page.cursor) == (["own", "incoming", "reserve"], "")
+            with pytest.raises(Rejected, match="uses 'a'"):
+                await shop.open_holds(HoldsQuery("a"))
+            raises = [
+                Transfer(new_id(), "", "", 9, flags=F.ADJUST, target_id=id_) for id_ in ("own", "incoming", "foreign")
+            ]
+            assert await results(shop, *raises) == [R.CREATED, R.TARGET_NOT_PERMITTED, R.PENDING_TRANSFER_NOT_FOUND]
+            with pytest.raises(Rejected, match="somebody else placed"):
+                await shop.create_transfer(settle("reserve", F.ADJUST, 0))
+            with pytest.raises(Rejected, match="uses 'a'"):
+                await shop.create_transfer(Transfer("e", "a", TILL, None, flags=F.TAKE_REST))
 
     run_scenario(scenario)

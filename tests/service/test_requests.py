@@ -99,8 +99,8 @@ BAD_TRANSFERS = {
     "true_is_no_code": (packed([["t", "a", "b", 1, True]]), "events[0].code: expected int, found bool"),
     "too_few_fields": (packed([PAYMENT, ["t", "a"]]), "events[1]: expected array of at least length 4, found 2"),
     "too_many_fields": (
-        packed([["t", "a", "b", 1, 0, 0, "", "", "", 0, 0, None, 9]]),
-        "events[0]: expected array of at most length 12, found 13",
+        packed([["t", "a", "b", 1, 0, 0, "", "", "", 0, 0, None, None, 9]]),
+        "events[0]: expected array of at most length 13, found 14",
     ),
     "event_is_no_array": (packed([PAYMENT, "t"]), "events[1]: expected array, found str"),
     "event_is_a_map": (packed([{"id": "t"}]), "events[0]: expected array, found object"),

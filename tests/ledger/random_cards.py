@@ -1,0 +1,82 @@
+"""A CommandMaker that also forces, adjusts, captures in parts, dates transfers and closes periods."""
+
+from datetime import date
+from random import Random
+
+from msgspec.structs import replace
+
+from raftpay.ledger import AMOUNT_MAX, Act, Command, Operate, OperatorAction, Request, Transaction, Transfer, days
+from tests.ledger.random_commands import CLOSING, PENDING, POST, SECOND, SMALL, CommandMaker, is_lucky
+from tests.ledger.twin_cards import ADJUST, FORCED, KEEP_REST, TAKE_REST
+
+DAY = 86_400 * SECOND
+
+
+class CardMaker(CommandMaker):
+    def first_command(self) -> Command:
+        """Shortly before a leap day."""
+        return replace(super().first_command(), time=days.day_number(date(2028, 2, 27)) * DAY)
+
+    def later(self, dice: Random) -> int:
+        return self.time + DAY // 2 if is_lucky(dice, 6) else super().later(dice)
+
+    def day(self, dice: Random) -> date:
+        return days.date_of(self.time // DAY - dice.choice((-1, 0, 0, 0, 1, 1, 2, 4)) if is_lucky(dice, 95) else 0)
+
+    def request(self, dice: Random) -> Request:
+        if is_lucky(dice, 6):
+            offset = days.offsetting(dice.choice((0, 60, -720, 840, 900)))
+            return Act("ann", "period change", days.closing(self.day(dice)) if is_lucky(dice, 65) else offset)
+        return super().request(dice)
+
+    def act(self, dice: Random) -> Operate:
+        act = super().act(dice)
+        is_forced = act.action is OperatorAction.SET_OVERDRAFT_LIMIT and is_lucky(dice, 50)
+        return replace(act, action=OperatorAction.FORCE_OVERDRAFT_LIMIT) if is_forced else act
+
+    def transaction(self, dice: Random) -> Transaction:
+        if is_lucky(dice, 75):
+            return super().transaction(dice)
+        id_, day = self.new_id(dice), dice.choice((None, self.day(dice)))
+        steps = [replace(self.step(dice, f"{id_}/0"), id="") for _ in range(dice.choice((0, 0, 1, 2)))]
+        legs = [Transfer("", "a", "b", 20, flags=PENDING, timeout_s=dice.choice((0, 100))), *steps]
+        self.wholes.append(Transaction(id_, [replace(leg, value_date=day) for leg in legs]))
+        return self.wholes[-1]
+
+    def transfer(self, dice: Random) -> Transfer:
+        if self.pending and is_lucky(dice, 35):
+            hold = dice.choice(self.pending[-4:])
+            event = self.step(dice, hold.id.partition(" ")[0])
+            if hold.flags & sum(CLOSING) and is_lucky(dice, 70):
+                return replace(event, flags=POST | FORCED, amount=dice.choice((0, None)), timeout_s=0)
+            return self.changed(dice, event) if is_lucky(dice, 8) else event
+        event = super().transfer(dice)
+        # Successors are among what it is told of.
+        event = replace(event, target_id=event.target_id.partition(" ")[0])
+        if event.id in self.sent or is_lucky(dice, 60):
+            return event
+        if event.flags & PENDING:
+            return replace(event, timeout_s=100 * event.timeout_s)
+        changes = (
+            {"flags": event.flags | FORCED},
+            {"flags": event.flags | TAKE_REST, "amount": None},
+            {"value_date": self.day(dice)},
+        )
+        return replace(event, **dice.choice(changes))
+
+    def step(self, dice: Random, hold: str) -> Transfer:
+        if is_lucky(dice, 50):
+            flags = POST | dice.choice((KEEP_REST, KEEP_REST, KEEP_REST, KEEP_REST | FORCED, FORCED))
+            amount, timeout_s = dice.choice((None, 0, 1, 1, 2, 2, 5, 60, AMOUNT_MAX)), 0
+        else:
+            flags, amount = ADJUST, dice.choice((None, *SMALL, 200, AMOUNT_MAX))
+            timeout_s = dice.choice((0, 0, 0, 2, 100, 900, 2**40))
+        return Transfer(self.new_id(dice), "", "", amount, flags=flags, target_id=hold, timeout_s=timeout_s)
+
+    def any_id(self, dice: Random) -> str:
+        return super().any_id(dice).partition(" ")[0]
+
+    def changed(self, dice: Random, event: Transfer) -> Transfer:
+        if is_lucky(dice, 25):
+            return replace(event, flags=event.flags ^ dice.choice((FORCED, KEEP_REST, ADJUST, TAKE_REST)))
+        return replace(event, value_date=self.day(dice)) if is_lucky(dice, 25) else super().changed(dice, event)
