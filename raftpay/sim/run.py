@@ -59,6 +59,7 @@ class Plan:
     """What to run. only: the numbers of the planned faults to use, all if None.
 
     story: for tests; drawn from the seed if None.
+    may_use_cards: False for tests whose seeds were chosen without them.
     """
 
     seed: int
@@ -67,6 +68,7 @@ class Plan:
     kinds: tuple[str, ...] = tuple(KINDS)
     only: tuple[int, ...] | None = None
     story: Story | None = None
+    may_use_cards: bool = True
 
     def command(self) -> str:
         """The command that repeats the run."""
@@ -157,6 +159,8 @@ class Simulation:
         )
         self.workload.split_lists(run.seed, sockets, self.trace)
         self.workload.add_applications(run.seed, sockets, self.trace)
+        if run.may_use_cards:
+            self.workload.add_cards(run.seed)
         self._fault_rng = random.Random(rng.getrandbits(64))
         if "clock" in run.kinds:
             clocks.begin(self._rng, run.seed, self.members)
@@ -322,6 +326,8 @@ class Simulation:
         self.cluster.check_books(digest)
         ledger, lost = self.standby.check(ledger)
         self.workload.told.check(ledger, lost)
+        if self.workload.cards is not None:
+            self.workload.cards.check(ledger, self.trace)
         if self.workload.reader is not None:
             self.workload.reader.check(ledger)
 

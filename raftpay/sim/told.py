@@ -13,6 +13,8 @@ from msgspec.structs import replace
 
 from raftpay.client import ClientError, NotCommitted, Outcomes, Rejected, TransactionOutcome
 from raftpay.ledger import CreateTransferResult, Ledger, ResultClass, TransferRecord
+from raftpay.ledger.successors import hold_id
+from raftpay.ledger.transfers import ADJUST, TAKE_REST, VOID
 from raftpay.ledger.types import Transaction, Transfer, TransferFlag
 from raftpay.sim.trace import Trace
 
@@ -26,6 +28,11 @@ def legs_of(transaction: Transaction) -> list[Transfer]:
         replace(leg, id=f"{transaction.id}/{index}", flags=leg.flags | (TransferFlag.LINKED if index < last else 0))
         for index, leg in enumerate(transaction.legs)
     ]
+
+
+def _is_record_of(found: TransferRecord, sent: Transfer) -> bool:
+    flags = sent.flags & ~TAKE_REST | (VOID if sent.flags & ADJUST else 0)
+    return (found.flags, hold_id(found.target_id), found.value_date) == (flags, sent.target_id, sent.value_date)
 
 
 class Told:
@@ -106,7 +113,7 @@ class Told:
         ids = [transfer_id for transfer_id, is_made in self._is_made.items() if is_made is not None]
         for transfer_id, found in zip(ids, ledger.lookup_transfers(ids), strict=True):
             transfer, words = self._sent[transfer_id]
-            is_his = found is not None and found.flags == transfer.flags and found.target_id == transfer.target_id
+            is_his = found is not None and _is_record_of(found, transfer)
             is_excused = self.is_torn and transfer_id in self._repeated if is_his else transfer_id in lost
             if is_his is not self._is_made[transfer_id] and not is_excused:
                 raise self._trace.violated(

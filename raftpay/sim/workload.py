@@ -12,6 +12,7 @@ from typing import Final
 from raftpay.ledger.types import Account, AccountFlag, Transfer, TransferFlag
 from raftpay.sim.acts import Acts
 from raftpay.sim.applications import Applications
+from raftpay.sim.cards import Cards
 from raftpay.sim.clients import Operation, Payer, Program
 from raftpay.sim.loop import Schedule
 from raftpay.sim.questions import Questions
@@ -75,6 +76,7 @@ class Workload:
         self._acts = acts
         self._applications: Applications | None = None
         self.reader: Reader | None = None
+        self.cards: Cards | None = None
         self._programs = [
             Program(
                 f"127.0.0.2:{number}",
@@ -115,6 +117,11 @@ class Workload:
             )
             self._applications, self.reader = drawn, Reader(program, trace)
             self._programs.append(program)
+
+    def add_cards(self, seed: int) -> None:
+        """In some runs."""
+        drawn = Cards(seed)
+        self.cards = drawn if drawn.are_used else None
 
     def start(self) -> None:
         first, *others = self._payers
@@ -190,8 +197,9 @@ class Workload:
     def _draw(self) -> Operation:
         if (act := self._acts.draw()) is not None:
             return Operation(ask=act)
-        if self._applications is not None and (operation := self._applications.draw(self._single)) is not None:
-            return operation
+        for business in (self.cards, self._applications):
+            if business is not None and (operation := business.draw(self._single)) is not None:
+                return operation
         rng, choice = self.rng, self.rng.random()
         if choice < 0.20:
             return Operation(ask=self._questions.draw())

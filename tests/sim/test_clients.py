@@ -81,10 +81,16 @@ def test_payers_ask_every_question_about_the_books() -> None:
     for _ in range(300):
         asyncio.run(questions.draw()(Recorder()))
 
-    # Admins ask for the access list (acts.py); applications.py and readers.py ask for the rest.
-    assert asked | {"list_access", "units", "changes", "packed_changes", "lookup_transactions", "lookup_refusals"} == {
-        name for name, operation in OPERATIONS.items() if operation.is_about_books
-    }
+    # Admins ask for the access list (acts.py); applications.py, cards.py and readers.py ask for the rest.
+    assert asked | {
+        "list_access",
+        "open_holds",
+        "units",
+        "changes",
+        "packed_changes",
+        "lookup_transactions",
+        "lookup_refusals",
+    } == {name for name, operation in OPERATIONS.items() if operation.is_about_books}
 
 
 def test_an_event_that_a_reader_is_not_given_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,6 +98,13 @@ def test_an_event_that_a_reader_is_not_given_is_found(monkeypatch: pytest.Monkey
     monkeypatch.setattr("raftpay.ledger.query.changes._Page._transaction", lambda *_: None)
 
     assert first_failure(range(3), Plan(0, kinds=())).violation == "the events are those of the log"
+
+
+def test_a_hold_that_forgets_its_captures_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftpay.sim.cards.SHARE", 1.0)
+    monkeypatch.setattr("raftpay.ledger.query.progress.captured_before", lambda _: 0)
+
+    assert first_failure(range(3), Plan(0, kinds=())).violation == "holds and refunds add up"
 
 
 def test_a_retry_that_is_told_other_balances_is_found() -> None:

@@ -46,7 +46,7 @@ def search(removal: Removal, *, nodes: int, first: int, seeds: int, requests: in
     began_s, whole_fails = time.process_time(), 0
     kinds = check_kinds(removal.faults)
     for count, seed in enumerate(range(first, first + seeds), 1):
-        plan = Plan(seed, nodes=nodes, requests=requests, kinds=kinds, story=removal.story)
+        plan = Plan(seed, nodes=nodes, requests=requests, kinds=kinds, story=removal.story, may_use_cards=False)
         with taken_out(removal.mutations):
             violation, what = _run(plan)
         if violation and not _run(plan)[0]:
