@@ -138,7 +138,8 @@ class Replica:
         loop = asyncio.get_running_loop()
         # Preallocates the buffers of images, which would otherwise block the event loop during the first snapshot.
         self.machine.image().release()
-        self.background = Background(self.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max)
+        # The scrub must find the files that the archive has only in memory.
+        self.background = Background(self.archive.disk, self._parts.steps(loop), self._options.scrub.rate_bytes_max)
         self.raft = raft = self._parts.raft(
             options,
             self.journal,

@@ -2,7 +2,7 @@
 
 It must hold that
 1. writes end in a refusal that names the disks;
-2. reads are answered, also without the leader, and after all nodes have restarted;
+2. reads are answered, also without the leader, and after all nodes have restarted without some derived files;
 3. a write succeeds once there is room, without a restart.
 
 history.py checks these answers and refusals like all others. Called by run.py.
@@ -13,6 +13,7 @@ import random
 from itertools import count
 from typing import Final
 
+from raftpay.archive.chain import DERIVED_FOLDER
 from raftpay.errors import ClientError, NotCommitted, OutcomeUnknown
 from raftpay.ledger.types import Account
 from raftpay.sim.cluster import SimCluster
@@ -54,6 +55,10 @@ class AllDisksFull:
     def _kill(self, member: SimNode) -> None:
         member.is_off = True
         member.end(why="killed, all disks are full")
+        for name in member.disk.list(DERIVED_FOLDER):
+            if name.endswith(".run") and self._rng.random() < 0.5:
+                member.disk.remove(f"{DERIVED_FOLDER}/{name}")
+        member.disk.capacity_bytes -= member.disk.free_bytes()
 
     async def _run(self) -> None:
         await asyncio.gather(*(self._write_until_refused() for _ in range(3)))

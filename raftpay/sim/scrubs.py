@@ -28,6 +28,7 @@ from raftpay.storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, d
 from raftpay.storage.scrub import SegmentReading
 from raftpay.storage.segment import segment_number
 from raftpay.storage.sim_disk import SimDisk
+from raftpay.storage.spill import SpillDisk
 from raftpay.storage.snapshots import FOLDER
 
 # In this share of runs the disks are scrubbed; in the others damage is found when a node reads there, or starts.
@@ -70,8 +71,9 @@ class WatchedScrubbing(Scrubbing):
 
     @property
     def _sim_disk(self) -> SimDisk:
-        assert isinstance(self._disk, SimDisk)
-        return self._disk
+        disk = self._disk.disk if isinstance(self._disk, SpillDisk) else self._disk
+        assert isinstance(disk, SimDisk)
+        return disk
 
     async def _pass(self) -> None:
         await super()._pass()

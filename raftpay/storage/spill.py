@@ -21,7 +21,7 @@ class SpillDisk:
     """
 
     def __init__(self, disk: Disk) -> None:
-        self._disk = disk
+        self.disk = disk
         self.is_spilling = True
         self._files: dict[str, OverlayFile] = {}
         self._unmade: set[str] = set()
@@ -30,7 +30,7 @@ class SpillDisk:
         """Raises DiskFullError, after which it can be tried again."""
         for name in sorted(self._files):
             if (file := self._files.get(name)) is not None:
-                if self._disk.free_bytes() < 2 * file.size():
+                if self.disk.free_bytes() < 2 * file.size():
                     raise DiskFullError(f"{name}: no space for its {file.size()} bytes")
                 # A repair of the same file may be under way, under the usual temporary name.
                 aside = temporary_name(f"{name}.spilled")
@@ -39,17 +39,17 @@ class SpillDisk:
             yield
 
     def open(self, name: str) -> DiskFile:
-        return self._files.get(name) or self._disk.open(name)
+        return self._files.get(name) or self.disk.open(name)
 
     def open_uncached(self, name: str) -> DiskFile:
-        return self._files.get(name) or self._disk.open_uncached(name)
+        return self._files.get(name) or self.disk.open_uncached(name)
 
     def create(self, name: str) -> DiskFile:
         if not self.is_spilling:
             for folder in sorted(self._unmade):
-                self._disk.make_folder(folder)
+                self.disk.make_folder(folder)
                 self._unmade.discard(folder)
-            return self._disk.create(name)
+            return self.disk.create(name)
         if sum(file.size() for file in self._files.values()) > SPILLED_BYTES_MAX:
             raise DiskFullError(
                 f"{name}: the disk is full, and more than {SPILLED_BYTES_MAX >> 20} MiB of such files are missing, too "
@@ -58,15 +58,15 @@ class SpillDisk:
         return self._files.setdefault(name, file_in_memory(name, ()))
 
     def exists(self, name: str) -> bool:
-        return name in self._files or self._disk.exists(name)
+        return name in self._files or self.disk.exists(name)
 
     def list(self, folder: str = "") -> list[str]:
         paths = [path.rpartition("/") for path in sorted(self._files)]
-        return sorted({*self._disk.list(folder), *(name for parent, _, name in paths if parent == folder)})
+        return sorted({*self.disk.list(folder), *(name for parent, _, name in paths if parent == folder)})
 
     def make_folder(self, folder: str) -> None:
         try:
-            self._disk.make_folder(folder)
+            self.disk.make_folder(folder)
         except DiskFullError:
             self._unmade.add(folder)
 
@@ -74,26 +74,26 @@ class SpillDisk:
         if (file := self._files.pop(old, None)) is not None:
             file.name, self._files[new] = new, file
         else:
-            self._disk.rename(old, new)
+            self.disk.rename(old, new)
             self._files.pop(new, None)
 
     def remove(self, name: str) -> None:
-        if self._files.pop(name, None) is None or self._disk.exists(name):
-            self._disk.remove(name)
+        if self._files.pop(name, None) is None or self.disk.exists(name):
+            self.disk.remove(name)
 
     def fsync_folder(self, folder: str = "") -> None:
         if folder not in self._unmade:
-            self._disk.fsync_folder(folder)
+            self.disk.fsync_folder(folder)
 
     def free_bytes(self) -> int:
         """0 while it spills, so that no optional work moves files from the disk into memory."""
-        return 0 if self.is_spilling else self._disk.free_bytes()
+        return 0 if self.is_spilling else self.disk.free_bytes()
 
     def prepare(self, name: str, size: int, *, is_filled: bool = True) -> Preparation:
-        return self._disk.prepare(name, size, is_filled=is_filled)
+        return self.disk.prepare(name, size, is_filled=is_filled)
 
     def discard(self, files: Sequence[DiskFile]) -> Callable[[], None]:
-        return self._disk.discard(files)
+        return self.disk.discard(files)
 
     def random_u32(self) -> int:
-        return self._disk.random_u32()
+        return self.disk.random_u32()

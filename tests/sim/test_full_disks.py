@@ -1,9 +1,16 @@
 """Whole nodes in simulated time, on disks that are all full."""
 
+import random
+from contextlib import closing
+from dataclasses import replace
+
 import pytest
 
-from raftpay.sim import full_disks
-from raftpay.sim.run import Plan, simulate
+from raftpay.raft.determinism import clock_replaced
+from raftpay.raft.state_machine import RETRY_S
+from raftpay.sim import full_disks, scrubs
+from raftpay.sim.run import Plan, Simulation, simulate, undisturbed
+from raftpay.sim.settings import SEALED, Settings
 from raftpay.sim.story import LEASE_S, Story
 from raftpay.storage import files
 
@@ -19,6 +26,21 @@ def test_the_ledger_stays_readable_and_payments_resume(nodes, story) -> None:
 
     assert (outcome.violation, outcome.what) == ("", "")
     assert outcome.counts.restarts == nodes
+
+
+def test_nodes_run_and_scrub_with_derived_files_in_memory_and_write_them_later() -> None:
+    scrub = max(map(scrubs.draw, range(9)), key=lambda one: one.rate_bytes_max)
+    drawn = Settings.draw(random.Random(0), scrub, first_number=0)
+    settings = replace(drawn, replica=replace(drawn.replica, sizes=SEALED))
+    simulation = Simulation(Plan(1, requests=100, kinds=("full",), only=()), links={}, settings=settings)
+
+    with closing(simulation), clock_replaced(simulation.schedule.engine_clock), undisturbed():
+        simulation.run()
+        simulation._wait(RETRY_S + 1)
+
+        archives = {member.disk: member.life.replica.archive for member in simulation.members}
+        assert any(archive.disk is not disk for disk, archive in archives.items())
+        assert all(disk.exists(name) for disk, archive in archives.items() for name in archive.derived)
 
 
 def test_a_reserve_that_is_given_up_all_at_once_is_found(monkeypatch) -> None:
