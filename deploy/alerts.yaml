@@ -309,3 +309,11 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the certificate of an operator or a program expires soon"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#client_certificate_expiring"
+      - alert: RaftpayUpgradeHeld
+        expr: >-
+          max by (job) (raftpay_condition{condition="upgrade_held"} == 1)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the upgrade is held"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#upgrade_held"

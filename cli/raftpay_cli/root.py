@@ -56,6 +56,7 @@ SECTIONS: Final = {
         "check": "Check that the ledger balances and is the same on every node.",
         "member": "List, add, replace and remove nodes.",
         "maintenance": "Hold back spares and a standby's self-promotion for a time.",
+        "upgrade": "Finish an upgrade that is held.",
         "cert": "Create and list TLS certificates.",
         "access": "Grant and revoke roles.",
         "audit": "Show what controllers and admins have done.",

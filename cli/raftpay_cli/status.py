@@ -155,6 +155,13 @@ def _remarks(settings: Settings, view: ClusterView) -> Iterator[Text]:
             f"{', '.join(slow)}: the ledger runs in Python, several times slower. Install raftpay where a C compiler is"
         )
         yield Text(told, style="dim")
+    holders = sorted({name for node in view.nodes if node.status for name in node.status.upgrade_held_by})
+    # A leader of the old release does not report it.
+    if holders and not (view.leader and view.leader.upgrade_held_by):
+        yield Text(f"The upgrade is held by {', '.join(holders)}", style="yellow")
+    if view.leader and view.leader.shipping and (verified_ns := view.leader.shipping.verified_ns) is not None:
+        when = f"{duration(max(0, time.time() - verified_ns / 1e9))} ago" if verified_ns else "never"
+        yield Text(f"Last good `raftpay backup verify`: {when}", style="dim")
     yield from _old_drill(settings, view)
     if view.members is None or settings.given_addresses:
         return

@@ -90,6 +90,13 @@ class Admin(Core):
         """Make that voter the leader and return its term. Safe to repeat. Raises Rejected if it cannot take over."""
         return await self._ask(Operations.hand_over, rows.OldMember(name), deadline_s=deadline_s)
 
+    async def finish_upgrade(self, *, deadline_s: float | None = None) -> int:
+        """End the hold of an upgrade for good, and return the command version. Safe to repeat.
+
+        Raises Rejected if a member is down, or runs an older release.
+        """
+        return await self._ask(Operations.finish_upgrade, Request(), deadline_s=deadline_s)
+
     async def opening(self, *, deadline_s: float | None = None) -> Opening:
         """Return what `open_books` will do."""
         return await self._ask(Operations.opening, Request(), deadline_s=deadline_s)

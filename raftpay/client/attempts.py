@@ -17,7 +17,15 @@ MakeParams = Callable[[], Params]
 # A connection, and the number of a request on it.
 Sent = tuple[Connection, int]
 # What a cluster does whether or not it has the live ledger, and what is meant for one that does not have it yet.
-_OF_ANY_CLUSTER: Final = ("status", "members", "indicators", "add_member", "remove_member", "hand_over")
+_OF_ANY_CLUSTER: Final = (
+    "status",
+    "members",
+    "indicators",
+    "add_member",
+    "remove_member",
+    "hand_over",
+    "finish_upgrade",
+)
 _OPENING: Final = ("opening", "open_books", "take_over")
 
 

@@ -444,6 +444,14 @@ CONDITIONS: Final = {
         cause=Cause.CERTIFICATE_EXPIRING,
         sign=signs.client_certificates,
     ),
+    "upgrade_held": HealthCondition(
+        "the upgrade is held",
+        Alert("UpgradeHeld", "15m"),
+        "Run `raftpay upgrade finish` once you trust the new release, or go back to the old one node by node.",
+        when="A node runs with RAFTPAY_HOLD_UPGRADE. Silence the alert for as long as you plan to hold.",
+        effect="Payments go on. What needs the new format is refused.",
+        sign=signs.upgrade_held,
+    ),
 }
 
 

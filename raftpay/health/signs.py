@@ -92,6 +92,11 @@ def relay_absent(status: NodeStatus) -> str:
     )
 
 
+def upgrade_held(status: NodeStatus) -> str:
+    holders = ", ".join(status.upgrade_held_by)
+    return f"Command version {status.command_version} is held by {holders}" if status.leads and holders else ""
+
+
 def client_certificates(status: NodeStatus) -> str:
     return ". ".join(
         f"That of {one.client} " + (f"expires in {span(one.left_s)}" if one.left_s > 0 else "has expired")

@@ -6,6 +6,7 @@ signals, exit codes and logging; several nodes can share a process and a loop, a
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -46,6 +47,10 @@ logger = logging.getLogger("raftpay.node")
 
 _SIZES: Final = WindowSizes()
 DAY_S: Final = 86_400
+# Not a key of the cluster file, or a flag: the old release would refuse to start with those.
+HOLD_VARIABLE: Final = "RAFTPAY_HOLD_UPGRADE"
+# The release that nodes can go back to, and its command version.
+_PREVIOUS_RELEASE, _PREVIOUS_VERSION = "0.3.0", 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +130,8 @@ class Node:
             node.sampler = Sampler(node_config.data, node.raft, node.service, node.front.refused)
             node.service.samples = node.sampler.samples
             await node.take_part()
+            if node.shipping is not None:
+                node.shipping.verifications.start()
         except BaseException:
             await node.close()
             raise
@@ -232,6 +239,16 @@ def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOption
     )
 
 
+def _held_version() -> int:
+    found = os.environ.get(HOLD_VARIABLE, "")
+    if found not in ("", _PREVIOUS_RELEASE):
+        raise ConfigError(
+            f"{HOLD_VARIABLE}: found {found!r}, expected {_PREVIOUS_RELEASE}, the only release that a node can go back "
+            "to. Correct it, or unset it to upgrade for good"
+        )
+    return _PREVIOUS_VERSION if found else 0
+
+
 def _raft_options(config: ClusterConfig, name: str) -> RaftOptions:
     raft = config.raft
     return RaftOptions(
@@ -248,6 +265,7 @@ def _raft_options(config: ClusterConfig, name: str) -> RaftOptions:
         replace_after_s=config.replace_after_s,
         steps_aside=config.step_aside,
         command_version=COMMAND_VERSION,
+        held_version=_held_version(),
         founders=tuple(node.name for node in config.nodes.values() if not node.joins),
         election_timeout_min_s=raft.election_timeout_min_s,
         election_timeout_max_s=raft.election_timeout_max_s,

@@ -501,6 +501,7 @@ class Operations:
     hand_over = Write(
         OldMember, int, Role.ADMIN, "Makes a voter the leader. Replies with its term.", look_at="the status"
     )
+    finish_upgrade = Write(Request, int, Role.ADMIN, "Ends a hold. Replies with the command version.", look_at=None)
     log_in = Query(
         Token,
         str,

@@ -96,6 +96,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     is_compiled: whether it runs the compiled ledger; if not, the same in Python, several times slower.
     usage: None from a node of an older release. relays: the endpoints that relays have reported.
     restored_to: the option with which a restore to an earlier point filled its disk, such as "--before ID"; or "".
+    upgrade_held_by: the members that it knows to keep command_version from rising (RAFTPAY_HOLD_UPGRADE).
     is_disk_full: its journal has no room but its reserve.
     ancestors: as in Welcome.
     pause: the one in force, if any. automatic: the latest steps that the cluster took unasked, the oldest first.
@@ -144,6 +145,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     relays: list[EndpointInfo] = []
     failed_entry: str = ""
     is_disk_full: bool = False
+    upgrade_held_by: list[str] = []
     expiring_clients: list[ExpiringClient] = []
     ancestors: tuple[int, ...] = ()
     is_spare: bool = False

@@ -217,6 +217,13 @@ class Acts:
         else:
             self._change(call, f"hand_over {asked.name}", lambda: self._raft.hand_over_to(asked.name))
 
+    def finish_upgrade(self, call: Call) -> None:
+        async def finish() -> int:
+            await self._raft.finish_upgrade()
+            return self._raft.command_version
+
+        self._change(call, "finish_upgrade", finish)
+
     def _change(self, call: Call, what: str, change: Callable[[], Coroutine[None, None, int | None]]) -> None:
         """Change the members or the leader, once that has been recorded. change: may return a reply of its own."""
 

@@ -159,6 +159,7 @@ class Overview:
             usage=UsageInfo(time.process_time(), raft.sent_bytes, RealFile.written_bytes),
             restored_to=self._restored_to,
             failed_entry=str(self._replica.failed_entry or ""),
+            upgrade_held_by=raft.upgrade_holders,
             is_disk_full=self._replica.journal.is_full,
             expiring_clients=[
                 ExpiringClient(name, left_s)

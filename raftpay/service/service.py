@@ -384,6 +384,7 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.add_member: Entry(lambda s, *a: s.acts.add_member(*a), _ALL, is_guarded=False),
     Operations.remove_member: Entry(lambda s, *a: s.acts.remove_member(*a), _ALL, is_guarded=False),
     Operations.hand_over: Entry(lambda s, *a: s.acts.hand_over(*a), _ALL, is_guarded=False),
+    Operations.finish_upgrade: Entry(lambda s, call, _: s.acts.finish_upgrade(call), _ALL, is_guarded=False),
     Operations.log_in: Entry(Service._log_in, _NONE),
     Operations.greet: Entry(lambda s, *a: s.overview.greet(*a), _NONE),
     Operations.report_relay: Entry(lambda s, call, q: s.relays.report(call, q.report), _NONE, is_guarded=False),

@@ -28,8 +28,8 @@ from raftpay.storage.records import RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES, d
 from raftpay.storage.scrub import SegmentReading
 from raftpay.storage.segment import segment_number
 from raftpay.storage.sim_disk import SimDisk
-from raftpay.storage.spill import SpillDisk
 from raftpay.storage.snapshots import FOLDER
+from raftpay.storage.spill import SpillDisk
 
 # In this share of runs the disks are scrubbed; in the others damage is found when a node reads there, or starts.
 SCRUBBED: Final = 0.5

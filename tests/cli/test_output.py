@@ -85,6 +85,8 @@ ALIKE = {
     ("standby", "switch"),
     # These need two sites, and are tried in tests/recovery.
     *(("standby", verb) for verb in ("arm", "disarm", "rejoin")),
+    # It needs a hold, and is tried in tests/releases.
+    ("upgrade", "finish"),
     # These need a relay, and are tried in tests/relay.
     *(("relay", verb) for verb in ("skip", "replay", "resume", "forget")),
 }
