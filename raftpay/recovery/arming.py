@@ -6,6 +6,7 @@ A writer creates the next number, which only one can. A standby's decision is su
 or a restore either comes first and prevents the decision, or comes second and learns of it.
 """
 
+import hmac
 import re
 from collections.abc import Callable
 from typing import Annotated, Final
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from raftpay.config import ClusterConfig
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.operations.relays import Nanoseconds
+from raftpay.recovery.keys import Keys
 from raftpay.recovery.stores.store import Store, open_store
 from raftpay.recovery.timelines import STATES
 
@@ -42,6 +44,16 @@ class Arming(Struct, frozen=True, kw_only=True, omit_defaults=True):
     cancelled_by: _Text = ""
     evidence: _Text = ""
     paused_until_ns: Nanoseconds = 0
+    seal: str = ""
+
+    def sealed(self, keys: Keys) -> "Arming":
+        """With proof that the standby wrote it: whoever can only write to the target may hold it back, not arm it."""
+        if keys.identity is None:
+            return self
+        said = msgspec.json.encode(
+            (self.standby, self.origin, float(self.silence_s), self.admits, self.by, self.evidence)
+        )
+        return replace(self, seal=hmac.digest(str(keys.identity).encode(), said, "sha256").hex())
 
     @property
     def decision(self) -> str:

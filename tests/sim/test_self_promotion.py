@@ -5,11 +5,14 @@ from dataclasses import replace
 
 import pytest
 from msgspec import structs
+from pyrage.x25519 import Identity
 
 from raftpay.ledger import Account
 from raftpay.operations.recovery import SILENCE_S_MIN
 from raftpay.raft.determinism import clock_replaced
+from raftpay.recovery.arming import Arming
 from raftpay.recovery.backups import Backups
+from raftpay.recovery.keys import Keys
 from raftpay.recovery.live.following import Following
 from raftpay.recovery.live.promoting import Promoting
 from raftpay.recovery.live.stretch import Stretch, overlap_s
@@ -23,7 +26,7 @@ from raftpay.sim.settings import CLUSTER
 from raftpay.sim.story import FAIRER, LEASE_S, Ending, Lull, Story, draw
 from raftpay.sim.target import EVERYONE, Weather
 from raftpay.storage.journal import Entry
-from tests.sim.remedies.mutations import ReadAs, Returns, Skipped, taken_out
+from tests.sim.remedies.mutations import Instead, ReadAs, Returns, Skipped, taken_out
 
 ARMED = Story(ending=Ending.PROMOTION, lease_s=LEASE_S, is_armed=True)
 # Shorter than an operator may choose, to save simulated time.
@@ -140,6 +143,11 @@ def other_cas(sites):
     return 10.0
 
 
+def forged(sites):
+    """The standby has a key, which the writer of the record had not."""
+    sites.leader.life.node.following.backups.objects.keys = Keys(identity=Identity.generate())
+
+
 def never(check):
     return Returns(check, "")
 
@@ -147,6 +155,7 @@ def never(check):
 # What happens, what the standby then says, and the condition taken out. The first cluster is lost, unless ALIVE has it.
 CONDITIONS = {
     "armed, and only once": (lambda s: s.change(standby=1), None, Returns(Promoting._is_named, True)),
+    "armed by itself": (forged, "not written by", Instead(Arming.sealed, lambda self, keys: self)),
     "no restore has begun": (lambda s: s.record.cancel("restore"), "has disarmed", never(Promoting._cancelled)),
     "every leader has a lease": (lambda s: s.store.put_new(f"{s.lease}0", b""), "lease_s", never(Promoting._no_lease)),
     "the target shows a lease": (lambda s: s.store.remove(f"{s.lease}2"), "lease_s", never(Promoting._no_lease)),

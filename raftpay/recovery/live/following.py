@@ -31,7 +31,6 @@ from raftpay.recovery.live.inheriting import lease_of, replaced
 from raftpay.recovery.live.lanes import Lane, rest
 from raftpay.recovery.live.stretch import Stretch
 from raftpay.recovery.outside import Outside
-from raftpay.recovery.stores.store import Store
 from raftpay.recovery.trust import Trust
 from raftpay.replica.epochs import encode_followed, is_known
 from raftpay.replica.replica import Replica
@@ -102,9 +101,9 @@ class Following:
         return _ORPHANED if self._is_orphaned else self._problem
 
     @property
-    def store(self) -> Store:
+    def backups(self) -> Backups:
         """Not for the event loop. Raises ConfigError."""
-        return self._open().store
+        return self._open()
 
     async def _survey(self) -> None:
         """Find out whether this standby could still take over, and serve the same clients."""

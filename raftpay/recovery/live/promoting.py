@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftpay.errors import ClockError, NotCommitted, OutcomeUnknown, Rejected, StorageError
+from raftpay.errors import ClockError, CorruptionError, NotCommitted, OutcomeUnknown, Rejected, StorageError
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
 from raftpay.operations import ArmStandby
@@ -95,15 +95,15 @@ class Promoting:
 
         def changed(old: Arming) -> Arming:
             is_kept = (old.evidence and old.origin == origin) or own not in (old.standby, wanted.standby)
-            return old if is_kept else replace(wanted, paused_until_ns=old.paused_until_ns)
+            return old if is_kept else self._sealed(replace(wanted, paused_until_ns=old.paused_until_ns))
 
         try:
             before = await self._lane.run(lambda: self._record().change(changed))
         except StorageError as error:
             raise OutcomeUnknown(f"the backup target may have stored it: {error}") from error
-        self._arming, self._term = changed(before), 0
         if before.evidence and before.origin == origin:
             raise Rejected(f"it is too late: {before.decision}")
+        self._arming, self._term = replace(wanted, paused_until_ns=before.paused_until_ns), 0
 
     async def _check_may_arm(self) -> None:
         if self._raft.command_version < SETTINGS_VERSION:
@@ -213,7 +213,7 @@ class Promoting:
             f"target worked; lease {max(self._leases_s, default=0.0):g} s; armed by {arming.by}"
         )
         decided = replace(arming, evidence=evidence)
-        if await self._lane.run(lambda: self._record().try_follow(number, decided)):
+        if await self._lane.run(lambda: self._record().try_follow(number, self._sealed(decided))):
             log_line(logger, logging.WARNING, "the standby promotes itself", evidence=evidence)
             self._arming = decided
 
@@ -237,18 +237,25 @@ class Promoting:
     # ---- in the thread
 
     def _record(self) -> ArmingRecord:
-        return ArmingRecord(self._following.store, self._cluster_id)
+        return ArmingRecord(self._following.backups.store, self._cluster_id)
+
+    def _sealed(self, arming: Arming) -> Arming:
+        return arming.sealed(self._following.backups.objects.keys)
 
     def _read(self) -> tuple[int, Arming, list[float]]:
         number, arming = self._record().read()
+        if self._is_named(arming) and arming != self._sealed(arming):
+            raise CorruptionError("the arming in the target was not written by this standby: find out who wrote it")
         return number, arming, self._read_leases() if self._is_named(arming) else []
 
     def _read_leases(self) -> list[float]:
-        return Succession(self._following.store, self._cluster_id, self._replica.machine.epoch.origin_id).leases_s()
+        return Succession(
+            self._following.backups.store, self._cluster_id, self._replica.machine.epoch.origin_id
+        ).leases_s()
 
     def _write(self) -> None:
         """A target that is full or read-only silences a healthy cluster, and answers every read."""
-        store, name = self._following.store, part_name(self._clock_ns(), f"{self._raft.founding_id:x}")
+        store, name = self._following.backups.store, part_name(self._clock_ns(), f"{self._raft.founding_id:x}")
         store.put_new(name, b"written by an armed standby\n")
         # Without the right to remove it, it stays until the backup expires.
         with suppress(StorageError):
