@@ -146,7 +146,8 @@ def test_lookups_and_lists_tell_how_far_a_hold_has_come(sale, web):
     found, listed = web.get(f"/v1/holds/{hold}"), printed("holds", sale)["holds"]
     assert [found[key] for key in ("pending_status", "amount", "captured", "remaining")] == ["pending", "10", "4", "11"]
     assert found["expires_at"] > found["time"]
-    assert (replies[0]["hold_total"], replies[1]["refunded"], replies[1]["value_date"]) == ("15", "4", str(DAY))
+    assert (replies[0]["hold_total"], replies[1]["refunded"], replies[1]["value_date"]) == ("15", "0", str(DAY))
+    assert web.get(f"/v1/transfers/{sale}-1")["refunded"] == "4"
     assert web.get(f"/v1/holds?account={sale}")["items"][-1] == found
     assert web.get(f"/v1/transfers/{quote(replies[1]['target_id'], safe='')}")["hold_id"] == found["id"]
     assert [(one["captured"], one["remaining"]) for one in listed] == [(0, 20), (0, 30), (4, 11)]

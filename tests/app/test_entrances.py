@@ -101,12 +101,13 @@ CASES = {
     "closed for good": (
         case(
             {},
-            move("ann", "bank", 0, "pending", "closing_debit"),
-            end("post_pending", 0, "forced"),
-            end("void_pending", 0),
+            move("bank", "ann", 5),
+            move("ann", "bank", 5, "pending", "closing_debit"),
+            end("post_pending", 1, "forced"),
+            end("void_pending", 1),
             move("bank", "ann", 1, "forced"),
         ),
-        "",
+        "0.05 -0.05",
     ),
     "value dates": (
         case(

@@ -9,7 +9,7 @@ from raftpay.app.views import TransactionView
 from raftpay.client import TransactionOutcome
 from raftpay.client.echoes import heard_of
 from raftpay.client.endings import closing_legs
-from raftpay.gateway.api.transfers import Movement
+from raftpay.gateway.api.transfers import Movement, as_made
 from raftpay.gateway.asked import Asked, found, judge, read_back, shown
 from raftpay.gateway.fields import Id, Metadata, SignedAmount, ValueDate
 from raftpay.gateway.problems import ProblemError
@@ -73,7 +73,9 @@ async def _reply(call: Call, sent: Transaction, outcome: TransactionOutcome) -> 
             error.problem.retry = "new_id"
         raise
     heard = heard_of(sent, outcome)
-    return TransactionView.of(*heard or await read_back(call, call.client.lookup_transactions, sent.id))
+    view = TransactionView.of(*heard or await read_back(call, call.client.lookup_transactions, sent.id))
+    view.legs = [*map(as_made, view.legs)]
+    return view
 
 
 @route("PUT", "/v1/transactions/{id}", creates=True)

@@ -132,10 +132,16 @@ def period_of(since: str, until: str) -> Period:
     return Period.between(since or None, until or None)
 
 
+def as_made(view: TransferView) -> TransferView:
+    """A repeated payment gets its first reply, whatever has been sent back since."""
+    view.refunded = view.refunded and "0"
+    return view
+
+
 async def _make(call: Call, transfer: Transfer) -> TransferView:
     outcome, heard = await call.client.make_transfer(transfer)
     judge(call, outcome)
-    return TransferView.of(*heard or await read_back(call, call.client.lookup_transfers, transfer.id))
+    return as_made(TransferView.of(*heard or await read_back(call, call.client.lookup_transfers, transfer.id)))
 
 
 @route("PUT", "/v1/transfers/{id}", creates=True)
