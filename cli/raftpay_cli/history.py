@@ -129,6 +129,10 @@ def _cells(account: AccountRecord, line: Line, *, nothing: str = "") -> list[str
 
 def _kind(transfer: TransferRecord) -> str:
     """The kind of movement. A mere reservation must not read as money moved."""
+    if transfer.is_successor:
+        return "pending, continued"
+    if transfer.flags & TransferFlag.ADJUST:
+        return "released to adjust"
     names = [name.removesuffix("_pending") for name in names_of(TransferFlag, transfer.flags)]
     if transfer.pending_status:
         names = [name for name in names if name != "pending"]

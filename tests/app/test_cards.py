@@ -157,6 +157,16 @@ def test_lookups_and_lists_tell_how_far_a_hold_has_come(sale, web):
     assert web("GET", "/v1/holds?account=nobody").status == 404
 
 
+def test_a_part_that_exceeds_its_hold_is_told_that_its_id_is_spent(sale, web):
+    path, body = f"/v1/holds/{sale}%2F0/post", {"amount": "11", "flags": ["keep_rest"]}
+    item = body | {"id": f"{sale}-b", "flags": ["post_pending", "keep_rest"], "target_id": f"{sale}/0"}
+
+    first, second = (web("POST", path, body, Idempotency_Key=f"{sale}-a") for _ in range(2))
+
+    assert (first["retry"], second["code"]) == ("new_id", "id_already_failed")
+    assert web("POST", "/v1/batches", {"transfers": [item]})["transfers"][0]["problem"]["retry"] == "new_id"
+
+
 def test_a_transaction_gives_its_value_date_to_its_legs(sale, client, web):
     sides, day = {"debit_account": "shop", "credit_account": sale}, {"value_date": str(DAY)}
     line = {"transaction": {"id": f"{sale}-a", "legs": [sides | {"amount_minor": 1}], **day}}

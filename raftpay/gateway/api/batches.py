@@ -9,7 +9,7 @@ from raftpay.app.requests import account_of, transfer_of
 from raftpay.client import Outcomes
 from raftpay.client.answers import ResultKind
 from raftpay.gateway.api.accounts import NewAccount
-from raftpay.gateway.api.transfers import Movement
+from raftpay.gateway.api.transfers import Movement, correct_advice
 from raftpay.gateway.asked import Asked
 from raftpay.gateway.fields import Id
 from raftpay.gateway.problems import Problem, refusal
@@ -66,4 +66,7 @@ async def post_batch(call: Call, body: Batch) -> BatchResults:
         # Once the accounts are open, no error may say that the request had no effect.
         events = [transfer_of(item.fields()) for item in body.transfers]
         transfers = _results(body.transfers, await call.client.create_transfers(events, sent_before=bool(accounts)))
+        for item, event in zip(transfers, events, strict=True):
+            if item.problem is not None:
+                correct_advice(item.problem, event)
     return BatchResults(sum(item.problem is not None for item in (*accounts, *transfers)), accounts, transfers)

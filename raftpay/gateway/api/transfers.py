@@ -23,7 +23,7 @@ from raftpay.gateway.fields import (
     When,
     Whole,
 )
-from raftpay.gateway.problems import problem
+from raftpay.gateway.problems import Problem, ProblemError, problem
 from raftpay.gateway.routes import Call, route
 from raftpay.ledger import (
     AccountQuery,
@@ -132,6 +132,12 @@ def period_of(since: str, until: str) -> Period:
     return Period.between(since or None, until or None)
 
 
+def correct_advice(refusal: Problem, sent: Transfer) -> None:
+    """A part that exceeds its hold spends its id, because a raise could let a late copy of it succeed."""
+    if refusal.code == "exceeds_pending_transfer_amount" and sent.flags & TransferFlag.KEEP_REST:
+        refusal.retry = "new_id"
+
+
 def as_made(view: TransferView) -> TransferView:
     """A repeated payment gets its first reply, whatever has been sent back since."""
     view.refunded = view.refunded and "0"
@@ -140,7 +146,11 @@ def as_made(view: TransferView) -> TransferView:
 
 async def _make(call: Call, transfer: Transfer) -> TransferView:
     outcome, heard = await call.client.make_transfer(transfer)
-    judge(call, outcome)
+    try:
+        judge(call, outcome)
+    except ProblemError as error:
+        correct_advice(error.problem, transfer)
+        raise
     return as_made(TransferView.of(*heard or await read_back(call, call.client.lookup_transfers, transfer.id)))
 
 
