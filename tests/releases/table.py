@@ -29,6 +29,7 @@ class Release:
 
     rolls: its nodes and clients talk to present nodes.
     has_transactions: and metadata, and the stream of changes.
+    hold: what RAFTPAY_HOLD_UPGRADE calls it, if present nodes can go back to it.
     changed: patterns for the facts of its surface that a later release contradicts.
     """
 
@@ -38,6 +39,7 @@ class Release:
     has_backup: bool = True
     rolls: bool = True
     has_transactions: bool = False
+    hold: str = ""
     changed: tuple[str, ...] = ()
 
     def __str__(self) -> str:
@@ -55,7 +57,12 @@ FIRST: Final = Release(
         r"Summary\(\w+\) is argument",
     ),
 )
-RELEASES: Final = (FIRST, Release("ca7468e"), Release("a623c7f"), Release("7b0d09e", has_transactions=True))
+RELEASES: Final = (
+    FIRST,
+    Release("ca7468e"),
+    Release("a623c7f"),
+    Release("7b0d09e", has_transactions=True, hold="0.3.0"),
+)
 
 
 @dataclass(frozen=True)
@@ -120,8 +127,8 @@ class Nodes(LocalCluster):
         super().__init__(folder, environment=self._next_environment)
         self.open()
 
-    def run(self, code: Code, *names: str) -> None:
-        """Start these nodes, or all, with that code."""
-        self._next_environment.update(code.environment)
+    def run(self, code: Code, *names: str, hold: str = "") -> None:
+        """Start these nodes, or all, with that code. hold: the release that they are to be able to go back to."""
+        self._next_environment.update(code.environment, RAFTPAY_HOLD_UPGRADE=hold)
         for name in names or self.names:
             self.start_node(name)

@@ -124,12 +124,10 @@ def credited(nodes: Nodes, account: str) -> int:
     return found.credits_posted
 
 
-def wait_sealed(nodes: Nodes) -> None:
+def wait_sealed(nodes: Nodes, count: int = 1) -> None:
     def is_sealed() -> bool | None:
-        return (
-            all(any((node.data / "archive").glob("*-transfers.parquet")) for node in nodes.config.nodes.values())
-            or None
-        )
+        found = ([*(node.data / "archive").glob("*-transfers.parquet")] for node in nodes.config.nodes.values())
+        return min(map(len, found)) >= count or None
 
     nodes.wait(is_sealed, DEADLINE_S, "history is not sealed")
 
@@ -228,10 +226,13 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
     old.run(standby.directory, ["must", f"restore --from {target}"])
     # Standbys are upgraded first: an old one may not be able to read what a new node backs up.
     standby.run(PRESENT)
-    old.run(folder, ["pay_kinds", "early-"], ["pay_bulk"])
-    wait_sealed(nodes)
+    old.run(folder, ["pay_kinds", "early-"])
     payer, seen = old.start(folder, ["pay_steadily"]), list[Change]()
     try:
+        if release.hold:
+            upgrade_and_go_back(release, old, nodes, target)
+        old.run(folder, ["pay_bulk", "again-" if release.hold else ""])
+        wait_sealed(nodes, 2 if release.hold else 1)
         for name in nodes.names:
             if not release.has_transactions:
                 try_new_features(nodes)
@@ -240,15 +241,18 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
                     seen += client.changes_page(seen[-1].cursor if seen else "start").items
             before = credited(nodes, "till")
             nodes.stop_node(name)
-            nodes.run(PRESENT, name)
+            nodes.run(PRESENT, name, hold=release.hold)
             # `check` compares the digests of old and new nodes.
             PRESENT.run(
                 folder, ["must", f"node ready --name {name}"], ["pay_kinds", name], ["go_on", name], ["must", "check"]
             )
             nodes.wait(lambda: credited(nodes, "till") > before or None, DEADLINE_S, "nobody pays", pause_s=0.2)  # noqa: B023 - called at once
+        if release.hold:
+            assert [command(nodes, f"upgrade finish {flag}") for flag in ("", "--yes")] == [2, 0]
+            assert [command(nodes, line) for line in ("unit set USDC 6", "check", "upgrade finish")] == [0, 0, 6]
     finally:
         (count,) = finish(payer)
-    use_new_features(nodes, seen)
+    use_new_features(nodes, seen, ["early-", *(["held-"] if release.hold else []), *nodes.names])
     read = ["read_ledger", nodes.names]
     (stored,) = PRESENT.run(folder, read)
 
@@ -262,6 +266,48 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
     nodes.kill_all()
     PRESENT.run(folder, ["must", f"backup verify --all --from {target}"])
     assert PRESENT.run(restore(make_nodes, target).directory, read) == [stored]
+
+
+def command(nodes: Nodes, line: str) -> int:
+    return run(["--config", str(nodes.config_path), "--deadline", str(DEADLINE_S), *line.split()])
+
+
+def upgrade_and_go_back(release: Release, old: Code, nodes: Nodes, target: str) -> None:
+    """The old release reads all that the present one has written during a hold, which one node's operator forgot."""
+    folder, read = nodes.directory, ["read_ledger", ["early-", "held-"]]
+    (folder / "wages.csv").write_text(WAGES)
+    old.run(folder, ["must", "export --to export"])
+    for name in nodes.names:
+        assert command(nodes, "upgrade finish --yes") == 1
+        nodes.stop_node(name)
+        nodes.run(PRESENT, name, hold="" if name == "n3" else release.hold)
+        assert command(nodes, f"node ready --name {name}") == 0
+    PRESENT.run(folder, ["pay_kinds", "held-"], ["pay_bulk"])
+    wait_sealed(nodes)
+    paid, (*_, status), refused, stored = PRESENT.run(
+        folder,
+        ["pay_half", release.payments, "wages.csv"],
+        ["must", "export --to export", f"backup now --to {target}", "status"],
+        ["commands", ["unit set USDC 6"]],
+        read,
+    )
+    assert "Command version 4 is held by n1, n2." in [one["evidence"] for one in status["findings"]]
+    assert "raftpay upgrade finish" in refused["unit set USDC 6"]["said"]
+
+    for name in nodes.names:
+        # A node that is stopped leaves a snapshot, and one that is killed only its journal.
+        nodes.kill(name) if name == "n2" else nodes.stop_node(name)
+        nodes.run(old, name, hold=release.hold)
+        assert [command(nodes, line) for line in (f"node ready --name {name}", "check")] == [0, 0]
+    lines = ["pay wages.csv", "export --to export", f"backup verify --all --from {target}", "check --deep --data n1"]
+    found, results, _ = old.run(folder, read, ["go_on", "held-"], ["must", *lines])
+
+    assert all(nodes.probe(name).snapshot_index for name in ("n1", "n3"))
+    assert [status.version for status in map(nodes.probe, nodes.names)] == [release.hold] * 3
+    for ledger in (found, stored):
+        ledger["accounts"] = [row for row in ledger["accounts"] if row[0] not in ("bank", "till")]
+    assert (found, results) == (stored, RESULTS)
+    assert (0 < paid < 7, credited(nodes, "staff")) == (True, 700)
 
 
 SALE = Transaction("sale", [Transfer("", "bank", "staff", 9)], metadata={"order": "17"})
@@ -284,7 +330,7 @@ def try_new_features(nodes: Nodes) -> None:
         assert client.create_transfer(Transfer("early-refused", "bank", "shop", 1)).reason is None
 
 
-def use_new_features(nodes: Nodes, seen: list[Change]) -> None:
+def use_new_features(nodes: Nodes, seen: list[Change], prefixes: list[str]) -> None:
     """All nodes are upgraded: the old history streams as it did before the switch, and is searched."""
     with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
         assert client.create_transaction(SALE)
@@ -295,7 +341,7 @@ def use_new_features(nodes: Nodes, seen: list[Change]) -> None:
         mirror.check(client.iter_accounts(AccountsQuery()))
         assert mirror.sequence > BULK > len(seen) > 0
         found = client.iter_transfers(TransferQuery(reference="invoice"))
-        assert [one.id for one in found if not one.target_id] == [f"{name}paid" for name in ("early-", *nodes.names)]
+        assert [one.id for one in found if not one.target_id] == [f"{name}paid" for name in prefixes]
         assert [one.id for one in client.iter_transfers(TransferQuery(metadata=SALE.metadata))] == ["sale/0"]
         assert len(list(client.iter_accounts(AccountsQuery(reference="ü")))) == 6
 

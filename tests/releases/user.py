@@ -84,11 +84,11 @@ def pay_kinds(prefix: str) -> None:
         client.create_transfers(transfers)
 
 
-def pay_bulk() -> None:
+def pay_bulk(prefix: str = "") -> None:
     with connect() as client:
         for first in range(0, BULK, 8000):
             assert client.create_transfers(
-                [Transfer(str(n), "bank", "bulk", 1) for n in range(first, first + 8000)]
+                [Transfer(f"{prefix}{n}", "bank", "bulk", 1) for n in range(first, first + 8000)]
             ).are_ok
 
 
