@@ -148,6 +148,22 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: clients could not use this standby"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#standby_unusable"
+      - alert: RaftpayStandbyUninformed
+        expr: >-
+          raftpay_condition{condition="standby_uninformed"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: {{ $labels.instance }} does not know which backup to follow"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#standby_uninformed"
+      - alert: RaftpayPromotionHeldBack
+        expr: >-
+          max by (job) (raftpay_condition{condition="promotion_held_back"} == 1)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: this standby is armed, but cannot promote itself"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#promotion_held_back"
       - alert: RaftpayGatewayFailing
         expr: >-
           up{job=~"raftpay.*gateway.*"} == 0 or raftpay_gateway_reaches_ledger == 0 or sum without (kind, code)

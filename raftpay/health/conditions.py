@@ -216,8 +216,7 @@ CONDITIONS: Final = {
     "standby_orphaned": HealthCondition(
         "this standby follows a ledger that was replaced",
         Alert("StandbyOrphaned", "1m"),
-        "Stop its nodes, move their data aside, run `raftpay restore`, and start them. Keep the old data until you "
-        "have reconciled.",
+        "Run `raftpay standby rejoin` with this site's file. Keep the old data until you have reconciled.",
         when="After a restore or a recovery of the first cluster, or a switch to another standby.",
         effect="It can never take over.",
         cause=Cause.BACKUP_STALLED,
@@ -240,6 +239,22 @@ CONDITIONS: Final = {
         when="It trusts other CAs than the first cluster.",
         effect="After a switch, programs with the first cluster's certificates may be unable to connect.",
         sign=signs.standby_unusable,
+    ),
+    "standby_uninformed": HealthCondition(
+        "{node} does not know which backup to follow",
+        Alert("StandbyUninformed", "5m"),
+        "Run `raftpay standby rejoin` again, or add [standby] to its cluster file and restart it.",
+        when="It was rebuilt or added after `raftpay standby rejoin`.",
+        effect="While it leads, this standby neither follows nor takes over.",
+        sign=signs.standby_uninformed,
+    ),
+    "promotion_held_back": HealthCondition(
+        "this standby is armed, but cannot promote itself",
+        Alert("PromotionHeldBack", "5m"),
+        "Do what it says; `raftpay standby status` shows it too. If the first cluster is gone, promote by hand.",
+        when="A condition of self-promotion fails, or one that has begun is waiting. A pause does not count.",
+        effect="If the first site is lost, payments wait for an operator.",
+        sign=signs.promotion_held_back,
     ),
     "gateway_failing": HealthCondition(
         "a gateway fails its callers",

@@ -70,6 +70,19 @@ def standby_unusable(status: NodeStatus) -> str:
     return "It trusts other CAs than the cluster that it follows" if _following(status).has_other_cas else ""
 
 
+def standby_uninformed(status: NodeStatus) -> str:
+    """A standby keeps the lineage of the ledger that it follows, and a restored ledger begins its own."""
+    epoch = status.epoch
+    is_waiting = epoch.origin_id and not (epoch.is_open or epoch.is_ended or epoch.is_copy)
+    is_lost = is_waiting and epoch.lineage != status.founding_id and status.following is None
+    return "It has a standby's data, and no section [standby]" if is_lost else ""
+
+
+def promotion_held_back(status: NodeStatus) -> str:
+    arming = _following(status).arming
+    return f"It says: {arming.held_back}" if arming and arming.state != "paused" and arming.held_back else ""
+
+
 def _endpoints(status: NodeStatus) -> list[EndpointInfo]:
     """Relays can report only to a ledger that takes writes. A test copy has inherited its endpoints."""
     return status.relays if takes_payments(status) and not status.epoch.is_copy else []

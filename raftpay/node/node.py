@@ -30,6 +30,7 @@ from raftpay.service.protection import Protection
 from raftpay.service.service import Service
 from raftpay.storage.directory import DataDirectory
 from raftpay.storage.journal import JournalOptions
+from raftpay.storage.leased_targets import note_leased
 from raftpay.storage.restore_point import may_follow
 from raftpay.storage.standby_note import follows, noted_key
 from raftpay.wire.file_limit import spare_files
@@ -39,6 +40,7 @@ from raftpay.wire.tls import NodeTls
 if TYPE_CHECKING:
     from raftpay.recovery.live.following import Following
     from raftpay.recovery.live.inheriting import Inheriting
+    from raftpay.recovery.live.lanes import Lane
     from raftpay.recovery.live.promoting import Promoting
     from raftpay.recovery.live.shipping import Shipping
     from raftpay.recovery.live.succession import Fence
@@ -81,6 +83,7 @@ class Node:
         self.inheriting: Inheriting | None = None
         self.following: Following | None = None
         self.promoting: Promoting | None = None
+        self._leaving: list[Lane] = []
         # Only a real node has one.
         self.sampler: Sampler | None = None
         if config.backup is not None:
@@ -129,6 +132,7 @@ class Node:
         try:
             node.sampler = Sampler(node_config.data, node.raft, node.service, node.front.refused)
             node.service.samples = node.sampler.samples
+            node._leave_earlier_targets()
             await node.take_part()
             if node.shipping is not None:
                 node.shipping.verifications.start()
@@ -151,6 +155,13 @@ class Node:
             self.following.start()
         if self.promoting is not None:
             self.promoting.start(self.service.openings.open_unasked)
+
+    def _leave_earlier_targets(self) -> None:
+        backup = None if self.replica.machine.epoch.is_copy else self.config.backup
+        for url in note_leased(self.replica.disk, backup.target if backup and backup.lease_s else ""):
+            from raftpay.recovery.live.leaving import leave  # noqa: PLC0415 - slow to load
+
+            self._leaving.append(leave(self.replica, self.config.cluster_id, url))
 
     def _log_start(self) -> None:
         journal = self.replica.journal
@@ -204,6 +215,8 @@ class Node:
         for task in (self.shipping, self.promoting, self.following, self.fence, self.inheriting, self.sampler):
             if task is not None:
                 await task.stop()
+        for lane in self._leaving:
+            await lane.stop()
         await self.replica.stop()
         self._opened.close()
 

@@ -66,7 +66,9 @@ QUESTIONS = {
     ("transaction", "show"),
 }
 # These last; how they end is tried in test_up.py, test_demo.py and tests/drills.
-DRILLS = {("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site")}
+DRILLS = {
+    ("drill", kind) for kind in ("faults", "gray", "node", "restore", "quorum", "switch", "promote", "site", "harmless")
+}
 LASTING = {("node", "run"), ("demo",), ("serve",), ("relay", "run"), ("drill", "system"), *DRILLS}
 # A lost token would be lost for ever, so it is printed first; `access remove` needs TLS and is tried in test_access.py.
 ACCESS = {("access", "add"), ("access", "remove")}

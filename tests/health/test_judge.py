@@ -8,6 +8,7 @@ from raftpay.health.conditions import CONDITIONS
 from raftpay.health.findings import Cause
 from raftpay.health.judge import episodes, in_hindsight, judge
 from raftpay.operations import EpochInfo, ExpiringClient, FollowingInfo, PeerInfo, ScrubInfo, ShippingInfo
+from raftpay.operations.recovery import ArmingInfo
 from raftpay.operations.relays import EndpointInfo
 from raftpay.operations.status import PauseInfo
 from tests.health.story import START_S, Story
@@ -73,11 +74,16 @@ SICK = {
 }
 
 CLOSED = EpochInfo(2, is_open=False)
+UNINFORMED = {"epoch": EpochInfo(2, is_open=False, origin_id=7), "following": None}
 SHIPS = ShippingInfo(True, 1.0, "")
 
 
 def standby(story, problem="", **more):
     return story.says(ALL, epoch=CLOSED, following=FollowingInfo("s3://backup", 7, 1, problem, **more))
+
+
+def armed(story, state, why):
+    return standby(story, arming=ArmingInfo(state=state, by="a", admits=False, silence_s=60, silent_s=0, held_back=why))
 
 
 def endpoint(**fields):
@@ -108,6 +114,10 @@ REPORTED = [
     ("standby_stalled", 0, lambda s: standby(s, "no route")),
     ("standby_orphaned", 0, lambda s: standby(s, "replaced", is_orphaned=True)),
     ("standby_unusable", 0, lambda s: standby(s, has_other_cas=True)),
+    ("standby_uninformed", 0, lambda s: standby(s).says(ALL, founding_id=8).says("n2", **UNINFORMED)),
+    ("promotion_held_back", 0, lambda s: armed(s, "armed", "start n3")),
+    (None, 0, lambda s: armed(s, "paused", "it is paused")),
+    (None, 0, lambda s: armed(s, "armed", "")),
     ("client_certificate_expiring", 0, lambda s: s.says(ALL, expiring_clients=[ExpiringClient("admin", 86_400)])),
     ("relay_stuck", 0, lambda s: s.says(ALL, relays=endpoint(state="stopped", silent_s=90))),
     ("relay_stuck", 0, lambda s: s.says(ALL, relays=endpoint(state="failing", lag_s=400))),

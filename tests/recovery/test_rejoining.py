@@ -110,3 +110,11 @@ def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path
     run(east, "transfer bank alice 1.00 --id home")
     assert wait_until(lambda: "alice" in run(west, "transfer show home --local", None))
     assert "not armed" in run(west, "standby status")
+
+    # A node that leaves the target would not see a successor there.
+    run(west, "standby arm")
+    east.config_path.write_text(east.config_path.read_text().partition("[backup]")[0])
+    east.kill("n1")
+    east.start_node("n1")
+    assert wait_until(lambda: "without a lease" in run(west, "standby status", None))
+    assert "without a lease" in run(west, "standby arm", 2)

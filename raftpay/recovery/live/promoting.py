@@ -137,8 +137,8 @@ class Promoting:
             return ""
         folder = f"end-{self._cluster_id}-{self._replica.machine.epoch.origin_id:x}"
         return (
-            "the first cluster may run without a lease, and would then go on paying while it is cut off. Set lease_s "
-            f"under [backup] on all its nodes, and restart them. Only then remove {folder}/lease-0 from the target"
+            "the first cluster may run without a lease in this target, and would then go on paying. Restart all its "
+            f"nodes with this target and lease_s under [backup]. Only then remove {folder}/lease-0 from the target"
         )
 
     def _no_account(self) -> str:
