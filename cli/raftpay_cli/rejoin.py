@@ -1,6 +1,6 @@
 """`raftpay standby rejoin`: a replaced cluster becomes the standby of the live ledger."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
@@ -8,9 +8,7 @@ import click
 import msgspec
 
 from raftpay.errors import ConfigError
-from raftpay.ops.rejoin import Site, States, has_rejoined
-from raftpay.recovery.keys import Keys
-from raftpay_cli.backup import identity_option
+from raftpay.operations.recovery import RejoinState
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, facts, say
@@ -21,7 +19,12 @@ _DEADLINE_S_MIN: Final = 60.0
 
 
 @click.command(cls=Command)
-@identity_option
+@click.option(
+    "--identity",
+    type=click.Path(path_type=Path, dir_okay=False),
+    metavar="FILE",
+    help="backup.identity, if the backup is encrypted. Nodes without [standby] in their file keep a copy.",
+)
 @pass_settings
 def rejoin(settings: Settings, identity: Path | None) -> int:
     """Make a cluster that was replaced, or an orphaned standby, the standby of the live ledger.
@@ -29,6 +32,10 @@ def rejoin(settings: Settings, identity: Path | None) -> int:
     Run it once, with that site's file, while all its nodes run. Each node restores the backup, moves its old data into
     a folder aside-TIME, and goes on as a standby. Nothing is deleted. Safe to repeat; refused for the live ledger.
     """
+    # The other commands of `standby` run without the server's packages.
+    from raftpay.ops.rejoin import Site, has_rejoined  # noqa: PLC0415
+    from raftpay.recovery.keys import Keys  # noqa: PLC0415
+
     if settings.given_addresses:
         raise click.UsageError("this needs all nodes of the site: give its file with --config, and no --address")
     if identity is not None and Keys.load(identity).identity is None:
@@ -50,7 +57,7 @@ def rejoin(settings: Settings, identity: Path | None) -> int:
     return code
 
 
-def _facts(states: States) -> Iterator[tuple[str, str]]:
+def _facts(states: Mapping[str, RejoinState]) -> Iterator[tuple[str, str]]:
     first = next(iter(states.values()))
     yield "follows", f"{first.source}, bootstrap id {first.live:x}"
     for name, state in states.items():
