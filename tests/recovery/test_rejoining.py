@@ -63,14 +63,14 @@ def sites(tmp_path):
 def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path):
     (east, west, lab), identity = sites, tmp_path / "identity"
     site, rejoin = Site(east.config, None, 60), f"standby rejoin --identity {identity}"
-    assert "has the live ledger" in run(east, rejoin, 2)
+    assert "has the live ledger" in run(east, rejoin, 1)
     for step in ("prepare", "commit"):
         with pytest.raises(Rejected, match="has the live ledger"):
             site._ask("n1", Rejoin(step))
     run(west, "standby rejoin", 6)
 
     # A restore disarms, and a test copy does not.
-    assert "no standby" in run(east, "standby arm", 2)
+    assert "no standby" in run(east, "standby arm", 1)
     assert "0 s of 60 s" in run(west, "standby arm --silence 20")
     restore = f"restore --from {east.config.backup.target} --identity {identity}"
     assert "disarmed" not in run(lab, f"{restore} --copy --into {tmp_path}/copy")
@@ -82,9 +82,9 @@ def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path
     run(west, "standby switch --yes")
     run(west, "account create alice EUR")
     make_key_files("pay", tmp_path / "other-key", tmp_path / "other")
-    assert "has the live ledger" in run(west, rejoin, 2)
-    assert "Add --identity" in run(east, "standby rejoin", 2)
-    assert "does not belong" in run(east, f"standby rejoin --identity {tmp_path}/other", 2)
+    assert "has the live ledger" in run(west, rejoin, 1)
+    assert "Add --identity" in run(east, "standby rejoin", 1)
+    assert "does not belong" in run(east, f"standby rejoin --identity {tmp_path}/other", 1)
 
     # The command dies after one node has rejoined, and another node crashes.
     state, members = site.look()["n1"], encode_members(first_members(east.config))
@@ -117,4 +117,4 @@ def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path
     east.kill("n1")
     east.start_node("n1")
     assert wait_until(lambda: "without a lease" in run(west, "standby status", None))
-    assert "without a lease" in run(west, "standby arm", 2)
+    assert "without a lease" in run(west, "standby arm", 1)

@@ -4,7 +4,6 @@ This cluster would not see a successor there, and an armed standby would take it
 take payments. So the node writes `lease-0` there, which holds any standby back, and tries until that target answers.
 """
 
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
