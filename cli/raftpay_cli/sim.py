@@ -53,6 +53,7 @@ def _kinds(_context: click.Context, _parameter: click.Parameter, value: str) -> 
 @click.option("--requests", type=click.IntRange(min=1), default=300, help="Requests in each run. [default: 300]")
 @click.option("--faults", default="all", callback=_kinds, metavar="KINDS", help=f"all, none or: {', '.join(KINDS)}.")
 @click.option("--only", callback=_numbers, metavar="NUMBERS", help="Inject only these of the seed's faults, or none.")
+@click.option("--no-spares", is_flag=True, help="Never add a spare to the cluster, as a quarter of the seeds do.")
 @click.option("--trace", is_flag=True, help="Print every event of the run to stderr.")
 @pass_settings
 def sim(
@@ -66,6 +67,7 @@ def sim(
     requests: int,
     faults: tuple[str, ...],
     only: tuple[int, ...] | None,
+    no_spares: bool,
     trace: bool,
 ) -> int:
     """Simulate a cluster under faults, from a seed.
@@ -76,7 +78,7 @@ def sim(
     possible. Of many seeds, that is done for the first failure. docs/internals/testing.md says what is simulated.
     """
     first = int.from_bytes(os.urandom(5), "big") if seed is None else seed
-    like = Plan(first, int(nodes), requests, faults, only)
+    like = Plan(first, int(nodes), requests, faults, only, spares=not no_spares)
     if seconds is not None:
         tally = soak(like, seconds=seconds, jobs=jobs or cores(), told=say)
     elif seeds > 1:
@@ -174,6 +176,7 @@ def _counted(counts: Counts) -> list[tuple[str, str]]:
     return [
         ("elections", f"{counts.elections:,}"),
         ("handovers", f"{counts.asides:,} by sick leaders"),
+        ("replacements", f"{counts.replacements:,} by spares"),
         ("starts", f"{counts.starts:,} of nodes, {counts.restarts:,} of them restarts"),
         ("refusals", f"{counts.refusals:,} starts refused because of a damaged disk"),
         ("snapshots", f"{counts.snapshots_made:,} taken, {counts.snapshots_installed:,} installed from a leader"),

@@ -20,7 +20,8 @@ _NAMES: Final = 20
 class Acts:
     """Those of one run, drawn by themselves, so that other draws stay what they were."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, has_spare: bool = False) -> None:
+        self._has_spare = has_spare
         self._rng = random.Random(f"who acts {seed}")
         self._are_done = self._rng.random() < SHARE
 
@@ -29,6 +30,9 @@ class Acts:
         rng = self._rng
         if not self._are_done or rng.random() >= _OFTEN:
             return None
+        if self._has_spare and rng.random() < 0.3:
+            seconds = rng.choice([0.0, 1.0, 3600.0])
+            return lambda client: client.pause_automation(seconds)
         choice, name = rng.random(), f"p{rng.randrange(_NAMES)}"
         if choice < 0.3:
             new = NarrowAccess(name, rng.choice([*Role]), rng.randbytes(32))

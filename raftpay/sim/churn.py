@@ -8,7 +8,7 @@ import random
 from collections.abc import Sequence
 
 from raftpay.errors import RaftError, StorageError
-from raftpay.raft.members import Members, newcomer
+from raftpay.raft.members import Member, Members, newcomer, seats, swapped, voters, without_vote
 from raftpay.sim.invariants import Invariants
 from raftpay.sim.life import NEXT_COMMAND_VERSION, Life
 from raftpay.sim.loop import Schedule
@@ -20,7 +20,7 @@ RETIRES_S = (0.2, 3.0)
 
 
 class Churn:
-    """founders: the initial number of members; the cluster never gets smaller."""
+    """founders: the initial number of voters; the cluster never gets smaller."""
 
     def __init__(self, schedule: Schedule, members: Sequence[SimNode], invariants: Invariants, founders: int) -> None:
         self._schedule, self._members, self.invariants = schedule, members, invariants
@@ -42,6 +42,7 @@ class Churn:
         possible = [members for configurations in known.values() for members in configurations]
         # The node that made a change may be the one that is lost, while the entry is still on its way to the others.
         possible += self.invariants.uncommitted_changes()
+        possible += [later for members in possible for later in _after_replacements(members)]
         # A member that does not know the others yet is about to be counted.
         is_joining = any(not known.get(other, [{}]) for members in possible for other in members)
         return not is_joining and all(
@@ -79,20 +80,25 @@ class Churn:
             for member in self._members
             if member.name not in present and member.release == NEXT_COMMAND_VERSION and member.is_sound
         ]
-        leavers = [name for name in present if self.may_lose(name)] if _voters(present) > self._founders else []
+        staying = {*voters(present)} & {*seats(present)}
+        leavers = [name for name in present if self.may_lose(name)] if len(staying) > self._founders else []
         if leavers and (not absent or rng.random() < 0.6):
             name = rng.choice(leavers)
             life.loop.deliver(lambda: life.loop.create_task(self._remove(life, name, rng.uniform(*RETIRES_S))))
         elif absent:
-            newcomer = rng.choice(absent)
-            newcomer.is_spare = False
-            newcomer.start()
-            self._adding.append((newcomer.name, leader, life))
-            life.loop.deliver(lambda: life.loop.create_task(self._add(newcomer.name, leader, life)))
+            node, layout = rng.choice(absent), leader.world.layout
+            node.is_absent = False
+            node.start()
+            old = rng.choice(list(present)) if layout.spares and rng.random() < 0.7 else ""
+            new = newcomer(
+                f"{node.name}:1", client_address(node.name), zone=layout.zones.get(node.name, ""), replaces=old
+            )
+            self._adding.append((node.name, leader, life))
+            life.loop.deliver(lambda: life.loop.create_task(self._add(node.name, new, leader, life)))
 
-    async def _add(self, name: str, leader: SimNode, life: Life) -> None:
+    async def _add(self, name: str, new: Member, leader: SimNode, life: Life) -> None:
         try:
-            await life.raft.add_member(name, newcomer(f"{name}:1", client_address(name)))
+            await life.raft.add_member(name, new)
             self.added += 1
         except (RaftError, StorageError):
             return  # Another change in progress, leadership lost, no room: as for an operator.
@@ -116,7 +122,16 @@ class Churn:
         elif name not in leader.life.raft.members and leader.life.raft.is_ready:
             member = next(member for member in self._members if member.name == name)
             member.wipe()
-            member.is_spare, member.release = True, NEXT_COMMAND_VERSION
+            member.is_absent, member.release = True, NEXT_COMMAND_VERSION
+
+
+def _after_replacements(members: Members) -> list[Members]:
+    """The configurations through which each spare may take the place of each voter, before any damage is noticed."""
+    pairs = [
+        (old, new) for old in seats(members) for new in members if members[new].is_spare and members[new].incarnation
+    ]
+    begun = [members, *(swapped(members, old=old, new=new) for old, new in pairs)]
+    return begun[1:] + [without_vote(one, name) for one in begun for name in voters(one) if one[name].is_spare]
 
 
 def _is_led(member: SimNode) -> bool:

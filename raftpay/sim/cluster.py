@@ -5,25 +5,31 @@ from functools import partial
 from typing import Final
 
 from raftpay.errors import DiskFullError, MembershipError
+from raftpay.raft.members import Members
+from raftpay.service.automation import unlogged_steps
 from raftpay.sim.altered import is_altered
 from raftpay.sim.churn import Churn
 from raftpay.sim.faults import Faults
 from raftpay.sim.node import SimNode, World, leader_of
+from raftpay.sim.spares import check_change
 
 FOUND_AGAIN_S: Final = 0.005
 
 
 class SimCluster:
-    """world: what its nodes share. rng: gives each node its own. spare: the name of a node that may be added later."""
+    """world: what its nodes share. rng: gives each node its own. later: the name of a node that may be added later."""
 
-    def __init__(self, world: World, rng: random.Random, *, spare: str = "") -> None:
+    def __init__(self, world: World, rng: random.Random, *, later: str = "") -> None:
         self.world = world
         self.members = [SimNode(world, name, rng.getrandbits(64)) for name in world.names]
-        if spare:
-            self.members.append(SimNode(world, spare, rng.getrandbits(64), is_spare=True))
+        if later:
+            self.members.append(SimNode(world, later, rng.getrandbits(64), is_absent=True))
         for member in self.members:
             member.on_end = partial(self._ended, member)
-        churn = Churn(world.schedule, self.members, world.invariants, len(world.names))
+        self._voters_count = len(world.names) - len(world.layout.spares)
+        if world.layout.spares:
+            world.invariants.on_change = self._check_change
+        churn = Churn(world.schedule, self.members, world.invariants, self._voters_count)
         self.faults = Faults(
             world.schedule, world.network, self.members, world.invariants.trace, churn=churn, on_restart=self._start
         )
@@ -43,7 +49,7 @@ class SimCluster:
         self.faults.stop()
         for member in self.members:
             member.end(why="switched off for good")
-            member.is_spare = True
+            member.is_absent = True
 
     def switch_off(self) -> None:
         """Until `switch_on`."""
@@ -76,6 +82,11 @@ class SimCluster:
         else:
             life.loop.deliver(ask)
 
+    def _check_change(self, leader: str, members: Members) -> None:
+        life = next(member.life for member in self.members if member.name == leader)
+        if life is not None and life.is_open and life.raft.role == "leader":
+            check_change(self.world.invariants, self.world.layout, life, members, self._voters_count)
+
     def _ended(self, member: SimNode, may_start: bool) -> None:
         """A process that ends by itself is restarted."""
         if may_start and not self.faults.is_held_down(member.name):
@@ -88,17 +99,30 @@ class SimCluster:
     # ---- the end
 
     def is_level(self) -> bool:
-        """All members with an intact disk have applied everything committed, and vote."""
-        return not self.faults.is_busy and all(
-            member.is_corrupt
-            or (
-                member.life is not None
-                and member.life.is_open
-                and member.life.raft.applied_index == self.world.invariants.commit_max
-                and member.life.raft.is_voter
+        """All members with an intact disk have applied everything committed, and vote or are spares."""
+        return (
+            not self.faults.is_busy
+            and not self._is_replacing()
+            and all(
+                member.is_corrupt
+                or (
+                    member.life is not None
+                    and member.life.is_open
+                    and member.life.raft.applied_index == self.world.invariants.commit_max
+                    and (member.life.raft.is_voter or member.life.raft.is_spare)
+                )
+                for member in self.present()
             )
-            for member in self.present()
         )
+
+    def _is_replacing(self) -> bool:
+        """Whether a replacement has yet to be finished or logged. A disk that stays corrupt may keep it so."""
+        leader = leader_of(self.members) if self.world.layout.spares else None
+        if leader is None or leader.life is None or any(member.is_corrupt for member in self.members):
+            return False
+        replica = leader.life.replica
+        is_begun = any(one.replaces or (one.is_voter and one.is_spare) for one in replica.raft.members.values())
+        return is_begun or (replica.machine.epoch.is_open and bool(unlogged_steps(replica)))
 
     def present(self) -> list[SimNode]:
         """The members according to the leader."""

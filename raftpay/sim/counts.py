@@ -15,7 +15,7 @@ class Counts(msgspec.Struct):
         log.
     scrubs: passes over all of a node's files. scrub_found, scrub_repaired: damaged files that they found and repaired.
         healed: how often a disk was free of damage again. wrong_books: nodes that stopped because of wrong books.
-    asides: how often a sick leader stepped aside.
+    asides: how often a sick leader stepped aside. replacements: how often a leader gave a spare a dead voter's place.
     """
 
     answered: int = 0
@@ -36,6 +36,7 @@ class Counts(msgspec.Struct):
     healed: int = 0
     wrong_books: int = 0
     asides: int = 0
+    replacements: int = 0
 
     def add(self, other: Self) -> None:
         for name in self.__struct_fields__:

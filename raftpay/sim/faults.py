@@ -496,7 +496,7 @@ class Faults:
 
     def _may_damage(self, member: SimNode) -> bool:
         """Whether this node's disk may be damaged, in addition to those already damaged."""
-        if member.is_spare or not self._churn.is_settled(member.name):
+        if member.is_absent or not self._churn.is_settled(member.name):
             return False
         return member.is_damaged or self._churn.may_lose(member.name)
 
@@ -519,7 +519,7 @@ class Faults:
         corrupt = [other for other in self._members if other.is_corrupt]
         if corrupt and rng.random() < 0.7:
             member = rng.choice(corrupt)
-        if member.is_spare or not (member.is_corrupt or self._churn.may_lose(member.name)):
+        if member.is_absent or not (member.is_corrupt or self._churn.may_lose(member.name)):
             return self._miss()
         ending = self._down([member.name])
         self._hold(fault, ending)

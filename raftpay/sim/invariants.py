@@ -6,7 +6,7 @@ tested by power losses: what a node claimed to have synced must be there in its 
 independent of faults and clients.
 """
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -85,6 +85,7 @@ class Invariants:
     entries: (index, term) to (payload, term of the previous entry). attempted: each node's latest append.
     journals: each node's newest; lost: those of lost disks. restored_digests: by index, of states restored from
         snapshots.
+    on_change: called with the leader's name when it writes a configuration.
     """
 
     trace: Trace
@@ -106,6 +107,7 @@ class Invariants:
     claims: dict[str, Claims] = field(default_factory=dict)
     counts: Counts = field(default_factory=Counts)
     restored_digests: dict[int, str] = field(default_factory=dict)
+    on_change: Callable[[str, Members], None] = lambda leader, members: None
 
     # ---- the log
 
@@ -123,6 +125,7 @@ class Invariants:
                     f"{journal.name} changes the members by entry {index}; entry {before} did, and is not committed",
                 )
             self.changes.append((index, decode_members(payload[1:])))
+            self.on_change(journal.name, self.changes[-1][1])
         known = self.entries.setdefault((index, term), entry)
         if known != entry:
             raise self.trace.violated(
@@ -463,5 +466,7 @@ class Invariants:
 
 
 def _shown(members: Members) -> str:
-    """n1 n2 n3+ (it learns)"""
-    return " ".join(f"{name}{'' if member.is_voter else '+'}" for name, member in members.items())
+    """n1 n2 n3+ (it learns) n4+* (a spare)"""
+    return " ".join(
+        f"{name}{'' if member.is_voter else '+'}{'*' * member.is_spare}" for name, member in members.items()
+    )

@@ -102,5 +102,7 @@ class Life:
         self.applied_index = 1
         # The data directory's when this life began.
         self.first_incarnation = 0
+        # By peer: when it last answered a heartbeat of this node, in true time.
+        self.heard_s: dict[str, float] = {}
         # The next leader; "" for any.
         self.heir = ""

@@ -6,7 +6,7 @@ A life begins with `start` and ends with `end`; the disk outlives it. faults.py 
 import random
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
@@ -29,7 +29,7 @@ from raftpay.sim.life import NEXT_COMMAND_VERSION, Life, WatchedMachine, Watched
 from raftpay.sim.loop import Schedule
 from raftpay.sim.network import Network, SimLinks
 from raftpay.sim.scrubs import WatchedScrubbing
-from raftpay.sim.settings import CLUSTER, EPOCH_NS, Settings, client_address, cluster_config, peer_address
+from raftpay.sim.settings import CLUSTER, EPOCH_NS, Layout, Settings, client_address, cluster_config, peer_address
 from raftpay.sim.sickness import STEP_ASIDE_S, Asides
 from raftpay.sim.sockets import ConnectedLoop, Sockets
 from raftpay.sim.talk import TALKED_ABOUT, Talk
@@ -64,6 +64,7 @@ class World:
     names: list[str]
     settings: Settings
     site: Site
+    layout: Layout = field(default_factory=Layout)
 
 
 class SimNode:
@@ -77,14 +78,14 @@ class SimNode:
     clock_right_s: when it was last set right.
     clock_error_max_s: as configured. altered_row: of the account whose balance was corrupted in its memory.
     damage_stops: how often it has stopped because this disk is damaged. is_corrupt: it refuses to start for that
-        reason, or has stopped too often; it stays down until it gets another disk. is_spare: it is not a member, and
+        reason, or has stopped too often; it stays down until it gets another disk. is_absent: it is not a member, and
         does not run. is_off: its whole site is down.
     is_cut_by_power: whether power loss rather than a kill ends it within a coming write, if that is armed.
     ambushes: what happens, once, when the node starts an act.
     on_end: called when its process has ended, with whether it may start again.
     """
 
-    def __init__(self, world: World, name: str, seed: int, *, is_spare: bool = False) -> None:
+    def __init__(self, world: World, name: str, seed: int, *, is_absent: bool = False) -> None:
         self.world, self.name = world, name
         self.disk = self._new_disk(seed)
         self.life: Life | None = None
@@ -100,9 +101,9 @@ class SimNode:
         self.astray_start = 0
         self.is_corrupt = False
         self.damage_stops = 0
-        self.is_spare, self.is_off = is_spare, False
+        self.is_absent, self.is_off = is_absent, False
         # The newest version of commands that its program knows. An added node has the newest program.
-        self.release = NEXT_COMMAND_VERSION if is_spare else COMMAND_VERSION
+        self.release = NEXT_COMMAND_VERSION if is_absent else COMMAND_VERSION
         self.is_cut_by_power = False
         self.ambushes: dict[str, Callable[[], None]] = {}
         self.on_end: Callable[[bool], None] = lambda _may_start: None
@@ -113,7 +114,7 @@ class SimNode:
 
     def start(self) -> None:
         """Start a life, if none is running and the disk allows it."""
-        if self.life is not None or self.is_corrupt or self.is_spare or self.is_off:
+        if self.life is not None or self.is_corrupt or self.is_absent or self.is_off:
             return
         self.starts += 1
         rate = 1.0 + self.clock_drift * self.rng.uniform(-1.0, 1.0)
@@ -188,6 +189,9 @@ class SimNode:
             heartbeat_s=world.settings.heartbeat_s,
             append_bytes_max=4096,
             founders=tuple(world.names),
+            spares=world.layout.spares,
+            replace_after_s=world.layout.replace_after_s,
+            zones=world.layout.zones,
             command_version=life.release,
             clock_error_max_s=self.clock_error_max_s,
             step_aside_s=STEP_ASIDE_S,
@@ -198,6 +202,8 @@ class SimNode:
 
         def received(peer: str, message: Message) -> None:
             contacts.received(life.raft, message)
+            if isinstance(message, HeartbeatReply) and message.term == life.raft.term:
+                life.heard_s[peer] = world.schedule.now_s
             life.events.received(peer, message)
             if isinstance(message, HeartbeatReply | AppendReply):
                 contacts.answered(life.raft, peer, message)

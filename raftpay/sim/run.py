@@ -16,7 +16,7 @@ from typing import Final
 
 from raftpay.raft.determinism import clock_replaced
 from raftpay.recovery.threads import one_by_one
-from raftpay.sim import clocks, full_disks, scrubs, wires
+from raftpay.sim import clocks, full_disks, scrubs, spares, wires
 from raftpay.sim.acts import Acts
 from raftpay.sim.backups import Vault
 from raftpay.sim.cluster import SimCluster
@@ -58,6 +58,7 @@ SHORTER_REQUESTS: Final = (50, 150)
 class Plan:
     """What to run. only: the numbers of the planned faults to use, all if None.
 
+    spares: the seed may give the cluster a spare.
     story: for tests; drawn from the seed if None.
     may_use_cards: False for tests whose seeds were chosen without them.
     """
@@ -68,6 +69,7 @@ class Plan:
     kinds: tuple[str, ...] = tuple(KINDS)
     only: tuple[int, ...] | None = None
     story: Story | None = None
+    spares: bool = False
     may_use_cards: bool = True
 
     def command(self) -> str:
@@ -77,6 +79,8 @@ class Plan:
             parts.append(f"--faults {','.join(self.kinds) or 'none'}")
         if self.only is not None:
             parts.append(f"--only {','.join(map(str, self.only)) or 'none'}")
+        if not self.spares and spares.draw(self.seed, self.nodes).spares:
+            parts.append("--no-spares")
         return " ".join(parts)
 
 
@@ -117,8 +121,9 @@ class Simulation:
         rng = random.Random(run.seed)
         self.schedule = Schedule()
         self.trace = Trace(lambda: self.schedule.now_s, on_line)
-        names = [f"n{number}" for number in range(1, run.nodes + 1)]
-        drawn = wires.draw(run.seed, [*names, f"n{run.nodes + 1}"]) if links is None else links
+        layout = spares.draw(run.seed, run.nodes) if run.spares else spares.Layout()
+        names = [*(f"n{number}" for number in range(1, run.nodes + 1)), *layout.spares]
+        drawn = wires.draw(run.seed, [*names, f"n{len(names) + 1}"]) if links is None else links
         self.network = Network(self.schedule, random.Random(rng.getrandbits(64)), self.trace, drawn)
         self.invariants = Invariants(self.trace)
         self._rng = random.Random(rng.getrandbits(64))
@@ -141,18 +146,19 @@ class Simulation:
             names,
             settings,
             self.vault.site(),
+            layout,
         )
-        self.cluster = SimCluster(world, rng, spare=f"n{run.nodes + 1}" if "membership" in run.kinds else "")
+        self.cluster = SimCluster(world, rng, later=f"n{len(names) + 1}" if "membership" in run.kinds else "")
         self.members, self.faults = self.cluster.members, self.cluster.faults
-        self.standby = Standby(run.seed, self.cluster, self.vault, number=run.nodes + 2)
-        self.trials = Trials(run.seed, self.cluster, self.vault, number=run.nodes + 2)
+        self.standby = Standby(run.seed, self.cluster, self.vault, number=len(names) + 2)
+        self.trials = Trials(run.seed, self.cluster, self.vault, number=len(names) + 2)
         self.upkeep = Upkeep(run.seed, self.cluster, self.vault, wait=self._wait, pay=self._pay)
         self.workload = Workload(
             [*map(client_address, names), *self.standby.addresses, *self.trials.addresses],
             random.Random(rng.getrandbits(64)),
             sockets,
             self.trace,
-            acts=Acts(run.seed),
+            acts=Acts(run.seed, has_spare=bool(layout.spares)),
             requests=run.requests,
             # So that enough of them come after the succession.
             spread_s=FAULTS_MAX_S if self.standby.is_used else FAULTS_MIN_S,
@@ -162,13 +168,17 @@ class Simulation:
         if run.may_use_cards:
             self.workload.add_cards(run.seed)
         self._fault_rng = random.Random(rng.getrandbits(64))
+        self._draw_faults(FIRST_FAULT_S + (wires.CALM_S if drawn else 0.0))
+
+    def _draw_faults(self, first_s: float) -> None:
+        run = self.plan
         if "clock" in run.kinds:
             clocks.begin(self._rng, run.seed, self.members)
             for member in self.members:
                 member.clock_drift = 0.03
-        first_s = FIRST_FAULT_S + (wires.CALM_S if drawn else 0.0)
         self.planned = plan(self._fault_rng, run.kinds, first_s=first_s, last_s=FAULTS_MAX_S)
         self.standby.draw_faults(run.kinds, number=len(self.planned), last_s=FAULTS_MAX_S)
+        self.planned += spares.outages(run.seed, self.cluster.world.layout, run.kinds, first_s=first_s)
         if run.only is not None:
             for planned in (self.planned, self.standby.planned):
                 planned[:] = [fault for fault in planned if fault.number in run.only]

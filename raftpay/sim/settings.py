@@ -5,7 +5,7 @@ Sizes are small, so that a run rolls over, compacts, seals, reads back from disk
 
 import random
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Self
 
@@ -103,6 +103,15 @@ class Settings:
         """Nothing leaves the log before it is backed up, however long that takes, unless a node loses its disk."""
         snapshots = replace(self.replica.snapshots, tail_bytes=LONG_TAIL_BYTES)
         return replace(self, replica=replace(self.replica, snapshots=snapshots))
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """spares: the last of the founders, or none. zones: by name, also of a node that may be added later."""
+
+    spares: tuple[str, ...] = ()
+    replace_after_s: float = 600.0
+    zones: dict[str, str] = field(default_factory=dict)
 
 
 def first_number(seed: int) -> int:

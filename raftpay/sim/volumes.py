@@ -75,7 +75,7 @@ class Volumes:
         return mount
 
     def _all_volumes(self) -> Callable[[], None] | None:
-        present = [member for member in self._members if not member.is_spare]
+        present = [member for member in self._members if not member.is_absent]
         if self._are_all_out or not all(self._is_sound(member) for member in present):
             return None
         self._are_all_out = True
@@ -169,7 +169,7 @@ class Volumes:
     # ---- disks
 
     def _is_sound(self, member: SimNode) -> bool:
-        return member.is_sound and not member.is_spare
+        return member.is_sound and not member.is_absent
 
     def _notes_of(self, member: SimNode) -> list[Any]:  # Any: as above
         return [notes.get(member.name) for notes in self._invariants.of_disks()]

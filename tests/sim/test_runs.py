@@ -63,7 +63,7 @@ def test_nodes_keep_their_promises_under_one_kind_of_fault(kind: str) -> None:
 
 @pytest.mark.parametrize("place", range(len(FRESH)))
 def test_fresh_seeds_keep_their_promises(place: int) -> None:
-    plan = Plan(FRESH[place], nodes=5 if place == 0 else 3)
+    plan = Plan(FRESH[place], nodes=5 if place == 0 else 3, spares=True)
     print(plan.command())  # noqa: T201  pytest shows it with a failure
 
     assert explain(plan) == ""
@@ -250,7 +250,7 @@ def test_no_second_disk_is_lost_while_the_leader_has_yet_to_hear_of_a_missing_vo
         simulation.begin()
         simulation._pass_time(2.0, lambda: False)
         leader = leader_of(simulation.members)
-        unmounted, other = [member for member in simulation.members if member is not leader and not member.is_spare]
+        unmounted, other = [member for member in simulation.members if member is not leader and not member.is_absent]
         leader.life.loop.pause()
         mount = volumes.volume(unmounted, random.Random(0))
         unmounted.start()

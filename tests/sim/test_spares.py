@@ -1,0 +1,98 @@
+"""Spares in the simulator, and whether its checks notice a replacement that breaks a rule."""
+
+from contextlib import contextmanager
+from itertools import count, islice
+
+import pytest
+
+from raftpay.raft import members
+from raftpay.raft.determinism import clock_replaced
+from raftpay.raft.spares import Spares
+from raftpay.replica.automatic import pausing, steps_of
+from raftpay.sim import spares
+from raftpay.sim.node import leader_of
+from raftpay.sim.run import Plan, Simulation, undisturbed
+from raftpay.sim.settings import Layout
+from raftpay.sim.trace import ViolationError
+from tests.sim.remedies.mutations import Instead, ReadAs, Returns, taken_out
+from tests.sim.test_runs import FIRST_SEED, explain
+
+SEEDS = list(islice((seed for seed in count(FIRST_SEED) if spares.draw(seed, 3).spares), 2))
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_cluster_with_a_spare_keeps_its_promises_under_all_faults(seed):
+    assert explain(Plan(seed, requests=100, spares=True)) == ""
+
+
+@contextmanager
+def running(zones=""):
+    layout = Layout(("n4",), 1.0, dict(zip(["n1", "n2", "n3", "n4"], zones, strict=False)))
+    with taken_out([Returns(spares.draw, layout)]):
+        run = Simulation(Plan(1, requests=10, kinds=(), spares=True), links={})
+    try:
+        with clock_replaced(run.schedule.engine_clock), undisturbed():
+            run.begin()
+            run._wait(1.5)
+            yield run
+    finally:
+        run.close()
+
+
+def reboot(run, number, seconds):
+    node = run.members[number - 1]
+    node.is_off = True
+    node.end(why="rebooted")
+    run._wait(seconds)
+    node.is_off = False
+    node.start()
+    run._wait(0.5)
+    return run.invariants.counts.replacements
+
+
+def pause(run, seconds):
+    life = leader_of(run.members).life
+    life.loop.deliver(lambda: life.node.service.group_commit.record(pausing(life.replica, seconds, by="a", reason="")))
+    run._wait(0.2)
+
+
+def test_a_rolling_reboot_changes_nothing():
+    with running() as run:
+        assert [reboot(run, number, 0.7) for number in (1, 2, 3, 4)] == [0] * 4
+
+
+def test_a_spare_in_the_wrong_zone_stays_a_spare():
+    with running("abca") as run:
+        assert reboot(run, 3, 2.0) == 0
+
+
+def test_a_pause_outlasts_wrong_clocks_and_then_expires():
+    with running() as run:
+        pause(run, 4.0)
+        leader = leader_of(run.members)
+        leader.wall_offset_ns = 3600 * 10**9
+        other = 2 if leader.name == "n3" else 3
+        assert reboot(run, other, 2.0) == 0
+
+        assert reboot(run, other, 5.0) == 1
+        steps = [one.step for one in steps_of(leader.life.replica.ledger)]
+        assert steps == ["promote_spare n4", f"demote n{other}"]
+
+
+def _demoted_first(listed, *, old, new, why=None):
+    return members.without_vote(listed, old)
+
+
+WITHOUT = {
+    "a reboot changes nothing": (Returns(Spares._is_gone, True), test_a_rolling_reboot_changes_nothing),
+    "no zone gains": (Returns(Spares._gives_majority, False), test_a_spare_in_the_wrong_zone_stays_a_spare),
+    "a pause holds": (ReadAs(Spares, "is_paused", lambda _: bool), test_a_pause_outlasts_wrong_clocks_and_then_expires),
+    "never fewer": (Instead(members.swapped, _demoted_first), test_a_pause_outlasts_wrong_clocks_and_then_expires),
+}
+
+
+@pytest.mark.parametrize("check", WITHOUT)
+def test_each_check_notices_when_its_rule_is_taken_out(check):
+    mutation, test = WITHOUT[check]
+    with taken_out([mutation]), pytest.raises(ViolationError, match=check):
+        test()
