@@ -211,8 +211,10 @@ def test_the_ledger_is_pure(house: dict[str, Module]) -> None:
         f"{module.path}:{line}: {name}"
         for module in ledger
         for line, name in module.imports
-        if name.split(".")[0] in IMPURE_MODULES
+        if name.split(".")[0] in IMPURE_MODULES and name not in ("datetime", "datetime.date")
     ]
+    # A date is only a value, as long as nobody asks for today's.
+    impure += [str(module.path) for module in ledger if "today(" in module.text or "import datetime" in module.text]
     waits = [
         f"{module.path}:{node.lineno}"
         for module in ledger

@@ -11,10 +11,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftpay.ledger import AccountsQuery, HoldsQuery, Ledger, OperatorAction, Transfer, TransferQuery
+from raftpay.client.paging import items_of
+from raftpay.ledger import AccountsQuery, HoldsQuery, Ledger, OperatorAction, Transfer, TransferQuery, TransferRecord
 from raftpay.ledger.days import Calendar, date_of
 from raftpay.ledger.transfers import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
-from raftpay.recovery.reconcile.comparing import pages
 from raftpay.sim.clients import Ask, Operation
 from raftpay.sim.settings import EPOCH_NS
 from raftpay.sim.trace import Trace
@@ -70,7 +70,9 @@ class Cards:
         rng = self.rng
         ids = rng.choices(self._holds, k=2) + rng.choices(self._payments, k=2)
         query, limit = HoldsQuery(rng.choice(["", account]), rng.choice([2, 100])), rng.choice([0, 400])
+        day = date_of(_TODAY - rng.randrange(2, 5))
         asks: list[Ask] = [
+            lambda client: client.close_period(day, confirm=day, mid_month=True),
             lambda client: client.lookup_transfers(ids),
             lambda client: client.open_holds(query),
             lambda client: client.operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, account, overdraft_limit=limit),
@@ -79,12 +81,17 @@ class Cards:
 
     def check(self, ledger: Ledger, trace: Trace) -> None:
         """ledger: with everything that was committed. Raises ViolationError."""
-        for problem in _problems(ledger):
+        made = [one for one in items_of(ledger.query_transfers, TransferQuery(), {}) if not one.is_successor]
+        closed = ""
+        for one in made:
+            closed = max(closed, one.reference.partition(" close_period ")[2])
+            if one.value_date and one.value_date.isoformat() <= closed:
+                raise trace.violated("a closed period never changes", f"{one} came after {closed} was closed")
+        for problem in _problems(ledger, made):
             raise trace.violated("holds and refunds add up", problem)
 
 
-def _problems(ledger: Ledger) -> Iterator[str]:
-    made = [one for page in pages(ledger.query_transfers, TransferQuery()) for one in page if not one.is_successor]
+def _problems(ledger: Ledger, made: list[TransferRecord]) -> Iterator[str]:
     totals, captured, refunded = dict[str, int](), Counter[str](), Counter[str]()
     for one in made:
         if one.flags & (PENDING | ADJUST):
@@ -101,8 +108,8 @@ def _problems(ledger: Ledger) -> Iterator[str]:
         if [one.captured or 0, one.remaining or 0, one.refunded or 0] != due or refunded[one.id] > one.amount:
             yield f"{one} has captured, remaining and refunded {due} by its transfers"
     reserved = Counter[str]()
-    for hold in (one for page in pages(ledger.open_holds, HoldsQuery()) for one in page):
+    for hold in items_of(ledger.open_holds, HoldsQuery(), {}):
         reserved[hold.debit_account] += hold.remaining or 0
-    for account in (one for page in pages(ledger.list_accounts, AccountsQuery()) for one in page):
+    for account in items_of(ledger.list_accounts, AccountsQuery(), {}):
         if account.debits_pending != reserved[account.id]:
             yield f"the open holds of {account} reserve {reserved[account.id]}"
