@@ -97,9 +97,9 @@ def applied(old, new, *, keeps_going=False, **choices):
     return refused, summed_up(plan(), with_ids=True)
 
 
-def cut_history(seed):
+def cut_history(seed, kind=CommandMaker):
     """The old ledger, the new one with its first commands, and all ids that were sent."""
-    dice, maker = Random(seed), CommandMaker(has_long_batches=seed % 4 == 2)
+    dice, maker = Random(seed), kind(has_long_batches=seed % 4 == 2)
     old, new, cut, command = Ledger(sizes=SIZES), Live(dice), dice.randrange(60), maker.first_command()
     for number in range(60):
         named = (by_somebody(one, dice) if isinstance(one, Operate) else one for one in command.requests)
@@ -369,3 +369,13 @@ def test_a_long_run_of_plain_transfers_comes_back():
     applied(old, new)
 
     assert new.lookup_accounts(["bob"])[0].credits_posted == 500
+
+
+def test_many_refusals_do_not_make_the_rest_travel_again_and_again():
+    old, new = parted([replace(SPENT, id=f"t{number}") for number in range(100)], [PAID])
+    sent, replay = [], new.replay
+    new.replay = lambda steps, **how: sent.extend(steps) or replay(steps, **how)
+
+    refused, _ = applied(old, new, keeps_going=True)
+
+    assert (len(refused), len(sent) < 400) == (100, True)

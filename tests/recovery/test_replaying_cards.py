@@ -1,0 +1,214 @@
+"""`reconcile` with forced debits, holds that change, value dates and closed periods."""
+
+from collections import Counter
+from contextlib import suppress
+from datetime import date
+from io import BytesIO
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.errors import OutcomeUnknown
+from raftpay.ledger import TIME_MAX, Act, Command, CreateAccounts, Ledger, Operate, OperatorAction, Transfer, days
+from raftpay.ledger.tables.books import CLOSING, CLOSING_DEBIT
+from raftpay.ledger.transfers import ADJUST, FORCED, KEEP_REST, POST, REVERSAL, TAKE_REST, VOID
+from raftpay.recovery.reconcile.missing import Choices, all_missing, events_since
+from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
+from raftpay.recovery.reconcile.replaying import Plan, bring_back, kept_in, read_from, summed_up
+from raftpay.recovery.reconcile.undoing import Undoing
+from tests.ledger.random_cards import DAY, CardMaker
+from tests.recovery.test_reconciling import column
+from tests.recovery.test_replaying import (
+    ACCOUNTS,
+    HOLD,
+    OTHER,
+    PAID,
+    SPENT,
+    Live,
+    accounts,
+    applied,
+    cut_history,
+    has,
+    named,
+    parted,
+    send,
+)
+
+LAST = date(2028, 1, 31)
+LOCK = Act("eve", f"close_period {LAST}", days.closing(LAST))
+RAISE = Transfer("raise", "", "", 90, flags=ADJUST, target_id="hold")
+PART = Transfer("part", "", "", 60, flags=POST | KEEP_REST, target_id="hold")
+RELEASE = Transfer("release", "", "", None, flags=VOID, target_id="hold")
+SMALL = replace(HOLD, amount=10)
+
+
+class Worded(CardMaker):
+    """Its acts read as those of the service. The offset is set once, because it moves the days of all rows."""
+
+    def first_command(self):
+        first = super().first_command()
+        return replace(first, requests=[Act("eve", "set_day_offset -720", days.offsetting(-720)), *first.requests])
+
+    def transfer(self, dice):
+        event = super().transfer(dice)
+        return replace(event, timeout_s=0) if event.flags & CLOSING else event
+
+    def request(self, dice):
+        asked, day = super().request(dice), self.day(dice)
+        is_of_period = isinstance(asked, Act) and asked.what.startswith("period")
+        return Act("eve", f"close_period {day}", days.closing(day)) if is_of_period else asked
+
+
+def by_value_date(ledger):
+    calendar, sums = days.Calendar.of(ledger.settings), Counter()
+    for event in events_since(ledger, 0):
+        if event.kind in ("transfer.made", "transfer.reversed", "hold.posted"):
+            one = event.transfer
+            sums[one.id, one.value_date or days.date_of(calendar.day_of(one.timestamp))] += one.amount
+    return calendar, +sums
+
+
+def plan_of(old, new):
+    return all_missing(old, None, new, Choices(certain_until=TIME_MAX, now_ns=new.time))
+
+
+@pytest.mark.parametrize("seed", range(14))
+def test_any_history_comes_back_with_its_balances_and_the_figures_of_each_day(seed):
+    old, new, _ = cut_history(seed, Worded)
+    ended, now_ns, kept = None, new.time, BytesIO()
+
+    if seed % 2:
+        new.dice = None
+        summed_up(kept_in(kept, plan_of(old, new)))
+        refused = bring_back(lambda: read_from(kept), new, planned_at=now_ns, keeps_going=False)
+        ended = refused, summed_up(plan_of(old, new))
+    while ended is None:
+        with suppress(OutcomeUnknown):
+            ended = applied(old, new, now_ns=now_ns)
+
+    assert ended == ([], Plan())
+    assert (accounts(new), by_value_date(new.ledger)) == (accounts(old), by_value_date(old))
+    assert reconcile(old, new, certain_until=TIME_MAX, now_ns=now_ns).is_good
+
+
+def test_senders_who_repeat_what_came_back_are_told_that_it_exists():
+    refund = Transfer("refund", "", "", None, flags=REVERSAL | TAKE_REST | FORCED, target_id="funds")
+    lost = [SMALL, RAISE, PART, replace(RAISE, id="extend", amount=None, timeout_s=900), refund]
+    old, new = parted([*lost, Operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, "ann", 5, "eve")])
+
+    assert (applied(old, new), accounts(new)) == (([], Plan()), accounts(old))
+    assert [one.results for one in send(new, *lost)] == [one.results for one in send(old, *lost)]
+    assert [(one.captured, one.remaining) for one in new.lookup_transfers(["hold"])] == [(60, 30)]
+
+
+@pytest.mark.parametrize("since", ["lower", "another"])
+def test_a_lost_total_does_not_override_a_later_one(since):
+    lower = replace(RAISE, id="lower", amount=5)
+    old, new = parted([RAISE, lower], [replace(lower, id=since)], shared=[SMALL])
+
+    _, rest = applied(old, new)
+
+    assert (named(rest.left)[0], new.lookup_transfers(["hold"])[0].remaining) == ("raise", 5)
+
+
+def test_a_hold_that_expired_for_want_of_its_extension_is_named_and_its_capture_paid():
+    old, new = parted([replace(RAISE, timeout_s=900), PART], shared=[replace(SMALL, timeout_s=10)])
+
+    refused, rest = applied(old, new)
+
+    assert (refused, named(rest.left), new.lookup_accounts(["ben"])[0].balance) == ([], ["raise"], 60)
+
+
+@pytest.mark.parametrize(("timeout_s", "left", "status"), [(0, [], "closed"), (10, ["final"], "open")])
+def test_an_account_is_closed_for_good_again_or_named(timeout_s, left, status):
+    closing = replace(HOLD, flags=HOLD.flags | CLOSING_DEBIT, timeout_s=timeout_s)
+    old, new = parted([replace(RELEASE, id="final", flags=POST | FORCED)], shared=[closing])
+
+    _, rest = applied(old, new)
+    send(new, RELEASE)
+
+    assert (named(rest.left), new.lookup_accounts(["ann"])[0].status) == (left, status)
+
+
+def test_the_void_after_a_mistaken_capture_releases_all():
+    old, new = parted([PART, RELEASE], shared=[HOLD])
+
+    applied(old, new, undoing=lambda: Undoing(["part"]))
+
+    assert (has(new, "part"), new.lookup_accounts(["ann"])[0].available) == ([], 100)
+
+
+def over_the_end_of_a_month(*since):
+    """An undated payment of its last day is lost, and its lock."""
+    old, new = Ledger(), Live()
+    for ledger in (old, new):
+        ledger.apply(Command(days.day_number(LAST) * DAY, []))
+        send(ledger, CreateAccounts(ACCOUNTS), Transfer("funds", "bank", "ann", 100))
+    send(old, PAID)
+    send(old, LOCK, OTHER, after=DAY)
+    send(new, *since, after=DAY + DAY // 2)
+    return old, new
+
+
+def test_a_closed_month_gets_its_figures_and_its_lock_back():
+    old, new = over_the_end_of_a_month()
+
+    assert (applied(old, new), by_value_date(new.ledger)) == (([], Plan()), by_value_date(old))
+    assert [one.value_date for one in new.lookup_transfers(["paid", "other"])] == [LAST, None]
+    assert send(new, PAID)[0].results == send(old, PAID)[0].results
+
+
+@pytest.mark.parametrize(
+    ("since", "choices"),
+    [
+        ([PAID], {}),
+        ([Transfer("late", "bank", "ben", 1, value_date=LAST)], {}),
+        ([], {"skip": ["paid"]}),
+        ([SPENT], {"keeps_going": True}),
+    ],
+    ids=["repeated a day later", "back-dated meanwhile", "left out", "refused"],
+)
+def test_a_month_is_not_closed_with_other_figures_unasked(since, choices):
+    old, new = over_the_end_of_a_month(*since)
+
+    applied(old, new, **choices)
+    assert (days.Calendar.of(new.settings).closed, has(new, "other")) == (0, ["other"])
+
+    applied(old, new, skip=["paid"], include=[str(LAST)])
+    assert days.Calendar.of(new.settings) == days.Calendar.of(old.settings)
+
+
+def test_a_month_that_was_closed_since_keeps_its_figures_and_the_plan_says_so():
+    old, new = over_the_end_of_a_month(LOCK)
+    assert summed_up(plan_of(old, new)).kinds["moved to today"].first == ["paid"]
+
+    _, rest = applied(old, new)
+
+    assert (rest.count, rest.left, named(rest.omitted)) == (0, [], [str(LAST)])
+    assert new.lookup_transfers(["paid"])[0].value_date is None
+
+
+def test_the_files_have_a_hold_that_was_partly_captured_and_then_released(tmp_path):
+    old, new = over_the_end_of_a_month()
+    dated = {"value_date": date(2028, 2, 1)}
+    send(
+        old,
+        Transfer("more", "bank", "ann", 90, **dated),
+        SMALL,
+        RAISE,
+        PART,
+        RELEASE,
+        replace(SPENT, flags=FORCED, **dated),
+    )
+
+    with LostFiles(tmp_path / "lost.csv") as files:
+        reconcile(old, new, certain_until=old.time, now_ns=old.time, files=files)
+
+    assert '"value_date":"2028-02-01"' in files.rest.path.read_text()
+    assert [*filter(None, column(files.decisions.path, "command"))] == [
+        "raftpay transfer ann ben 10 --minor --id hold --pending",
+        "raftpay transfer --adjust hold 90 --minor --id raise",
+        "raftpay transfer --post hold 60 --minor --id part --keep-rest",
+        "raftpay transfer --void hold --id release",
+        "raftpay transfer ann bank 1 --minor --id spent --forced --value-date=2028-02-01",
+    ]
