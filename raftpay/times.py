@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_MINUTES: Final = [f"T{hour:02}:{minute:02}:" for hour in range(24) for minute in range(60)]
 _FORM: Final = re.compile(
     r"(?P<day>\d{4}-\d\d-\d\d|\d{8}|(?P<week>\d{4}-?W\d\d)(?P<weekday>-?\d)?)"
     r"(?:[Tt _](?P<clock>\d\d(?::\d\d){0,2}|\d{4}|\d{6})(?:[.,](?P<fraction>\d{1,9}))?)?"
@@ -41,7 +42,9 @@ class Time(NamedTuple):
 
 def timestamp_of(time_ns: int) -> str:
     """RFC 3339 in UTC, with nanoseconds."""
-    return f"{_second(time_ns // 10**9)}.{time_ns % 10**9:09d}Z"
+    # Formatting a datetime would take most of the time of a page of history, whose rows lie days apart.
+    minute, rest = time_ns // 60_000_000_000, str(time_ns % 60_000_000_000 + 10**11)
+    return f"{_day(minute // 1440)}{_MINUTES[minute % 1440]}{rest[1:3]}.{rest[3:]}Z"
 
 
 def utc_text(time_ns: int, between: str = " ", digits: int = 0) -> str:
@@ -49,9 +52,9 @@ def utc_text(time_ns: int, between: str = " ", digits: int = 0) -> str:
     return timestamp_of(time_ns)[: -10 + digits if digits else -11].replace("T", between)
 
 
-@lru_cache(maxsize=64)
-def _second(time_s: int) -> str:
-    return f"{_EPOCH + timedelta(seconds=time_s):%Y-%m-%dT%H:%M:%S}"
+@lru_cache(maxsize=4096)
+def _day(number: int) -> str:
+    return f"{_EPOCH + timedelta(number):%Y-%m-%d}"
 
 
 def parse_time(text: str) -> Time:

@@ -8,7 +8,7 @@ import click
 import pytest
 
 from raftpay import AccountQuery, Client, Rejected, Transfer, TransferFlag
-from raftpay.times import parse_time
+from raftpay.times import parse_time, timestamp_of
 from raftpay_cli.periods import nanoseconds, period
 from raftpay_cli.root import root
 
@@ -129,3 +129,10 @@ def test_the_client_takes_no_time_but_whole_nanoseconds(time: int) -> None:
 def test_a_date_that_can_mean_only_one_day_may_be_written_as_in_any_region(text: str) -> None:
     assert parse_time(text) == parse_time("2026-12-26")
     assert parse_time(f"{text} 9:30 UTC") == parse_time("2026-12-26T09:30Z")
+
+
+@pytest.mark.parametrize(
+    "text", ["1969-12-31T23:59:59.999999999Z", "1970-01-01T00:00:00.000000000Z", "2024-02-29T09:07:05.000000120Z"]
+)
+def test_a_timestamp_is_written_as_it_is_read(text):
+    assert timestamp_of(parse_time(text).start) == text

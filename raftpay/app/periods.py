@@ -28,6 +28,8 @@ class Period:
     @classmethod
     def between(cls, begin: str | None, end: str | None) -> Self:
         """From `begin` to before `end`. If `end` is a date, that whole day is included. Raises Rejected."""
+        if begin is None and end is None:
+            return cls()
         first = 0 if begin is None else in_range(_read(begin, "from").start)
         last = TIME_MAX if end is None else in_range(_read(end, "to").end - 1)
         return cls(first, last, (zone_of(begin or end or ""), zone_of(end or begin or "")))

@@ -35,11 +35,16 @@ async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
 
 async def views_of(client: AsyncClient, view: Callable[[Record, Units], View], records: Sequence[Record]) -> list[View]:
     """view: the `of` of a class in views.py. Raises ClientError."""
-    units = await units_for(client, [currency for record in records for currency in _currencies(record)])
+    units = await units_for(client, _currencies(records))
     return [view(record, units) for record in records]
 
 
-def _currencies(record: AnyRecord) -> list[str]:
-    if isinstance(record, Change):
-        record = record.transfer or record.account or record.transaction or record
-    return [leg.currency for leg in record.legs] if isinstance(record, TransactionRecord) else [record.currency]
+def _currencies(records: Sequence[AnyRecord]) -> set[str]:
+    found = set[str]()
+    for one in records:
+        record = (one.transfer or one.account or one.transaction or one) if isinstance(one, Change) else one
+        if isinstance(record, TransactionRecord):
+            found.update(leg.currency for leg in record.legs)
+        else:
+            found.add(record.currency)
+    return found

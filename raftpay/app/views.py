@@ -2,7 +2,7 @@
 
 from datetime import date
 from functools import lru_cache
-from typing import Annotated, Generic, Self, TypeVar
+from typing import Annotated, Final, Generic, Self, TypeVar
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
@@ -17,9 +17,11 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.records import AccountStatus, PendingStatus
 from raftpay.ledger.successors import is_successor
-from raftpay.ledger.transfers import ADJUST
+from raftpay.ledger.transfers import ADJUST, PENDING, POST, VOID
 from raftpay.money.units import NO_UNITS, Units, decimals_of
 from raftpay.times import timestamp_of
+
+_OF_HOLDS: Final = PENDING | POST | VOID
 
 Item = TypeVar("Item")
 Sum = Annotated[str, Meta(description="Minor units.")]
@@ -138,6 +140,8 @@ class TransferView(Struct, gc=False):
 
     @classmethod
     def of(cls, record: TransferRecord, units: Units = NO_UNITS) -> Self:
+        flags = record.flags
+        is_of_hold = flags & _OF_HOLDS
         return cls(
             record.id,
             record.debit_account,
@@ -145,7 +149,7 @@ class TransferView(Struct, gc=False):
             str(record.amount),
             record.currency,
             decimals_of(record.currency, units),
-            names_of(TransferFlag, record.flags),
+            names_of(TransferFlag, flags) if flags else (),
             record.code,
             record.reference,
             record.metadata,
@@ -156,8 +160,8 @@ class TransferView(Struct, gc=False):
             record.by,
             timestamp_of(record.timestamp),
             record.value_date or UNSET,
-            (record.flags and record.hold_id) or UNSET,
-            str(record.hold_total) if record.flags & ADJUST or is_successor(record.flags) else UNSET,
+            record.hold_id if is_of_hold else UNSET,
+            str(record.hold_total) if is_of_hold and (flags & ADJUST or is_successor(flags)) else UNSET,
             UNSET if record.captured is None else str(record.captured),
             UNSET if record.remaining is None else str(record.remaining),
             timestamp_of(record.expires_at) if record.expires_at else UNSET,
