@@ -61,6 +61,7 @@ class Connection(asyncio.Protocol):
         # Set by connection_made, which comes first.
         self._transport: asyncio.Transport
         self._last_id = 0
+        self._gathered: list[bytes] = []
         # Requests without a response. If the caller gave up, they stay until the response comes or the connection
         # closes.
         self._unanswered: dict[int, OnEnding] = {}
@@ -76,10 +77,13 @@ class Connection(asyncio.Protocol):
         self.epoch = Welcome(is_open=False)
         self.closed: Final[asyncio.Future[None]] = self._loop.create_future()
 
-    def request(self, method: str, params: Params, on_ending: OnEnding, wait_s: float = 0.0) -> int:
+    def request(
+        self, method: str, params: Params, on_ending: OnEnding, wait_s: float = 0.0, *, gathers: bool = False
+    ) -> int:
         """Send a request and return its number; on_ending is called with its result.
 
         wait_s: its response is due only after this time.
+        gathers: for a query. It leaves at the end of this turn of the loop, in one write with the others.
         Raises ConnectionError if nothing was sent.
         """
         if not self.is_open:
@@ -93,8 +97,18 @@ class Connection(asyncio.Protocol):
         else:
             self._expect()
         self._unanswered[self._last_id] = on_ending
-        self._transport.write(data)
+        if not gathers:
+            self._transport.write(data)
+        else:
+            if not self._gathered:
+                self._loop.call_soon(self._write_gathered)
+            self._gathered.append(data)
         return self._last_id
+
+    def _write_gathered(self) -> None:
+        gathered, self._gathered = self._gathered, []
+        if not self._transport.is_closing():
+            self._transport.write(b"".join(gathered))
 
     def _expect(self) -> None:
         """A response is about to be due."""

@@ -58,7 +58,8 @@ class Followers:
         if address not in self._watches:
             self._watches[address] = self._loop.create_task(self._watch(address))
         try:
-            connection.request(effort.method_for(connection.epoch), params, lambda ending: _settle(answer, ending))
+            method = effort.method_for(connection.epoch)
+            connection.request(method, params, lambda ending: _settle(answer, ending), gathers=len(waiting) > 1)
             effort.sent()
             ending = await answer
         except ConnectionError:

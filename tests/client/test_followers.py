@@ -94,3 +94,16 @@ def test_a_rejection_is_not_carried_to_the_leader():
             assert await shares(nodes, client, 1) == [0, 2, 0]
 
     asyncio.run(test())
+
+
+def test_concurrent_queries_leave_in_one_write():
+    async def test():
+        async with cluster(sick=1) as (nodes, client):
+            transport, writes = client._session.connections.ready(nodes[2].address)._transport, []
+            transport.write = lambda data, write=transport.write: (writes.append(data), write(data))
+
+            await asyncio.gather(*(client.balance_at("a", 1) for _ in range(10)))
+
+            assert [data.count(b"balance_at") for data in writes[:2]] == [1, 9]
+
+    asyncio.run(test())
