@@ -61,10 +61,11 @@ class _Http(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport, self._received = cast(asyncio.Transport, transport), b""
 
-    def call(self, line: str, value: object) -> "asyncio.Future[tuple[bytes, bytes]]":
+    def call(self, line: str, value: object, key: str = "") -> "asyncio.Future[tuple[bytes, bytes]]":
         """Gives the status and the body of the reply."""
         body = msgspec.json.encode(value)
         head = f"{line} HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+        head += f"\r\nIdempotency-Key: {key}" if key else ""
         self.transport.write(f"{head}\r\n\r\n".encode() + body)
         self._reply: asyncio.Future[tuple[bytes, bytes]] = asyncio.get_running_loop().create_future()
         return self._reply

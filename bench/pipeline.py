@@ -15,6 +15,7 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from itertools import count
+from math import inf
 from pathlib import Path
 from random import sample
 
@@ -24,7 +25,8 @@ from aiohttp import web
 
 from bench.cluster import ACCOUNTS, loaded_cluster
 from bench.gateway import _Http
-from raftpay import AsyncClient, Transfer, new_id
+from raftpay import AsyncClient, Transfer, TransferFlag, new_id
+from raftpay.app.requests import transfer_of
 from raftpay.drills.bench.books import account_id
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import LOOPBACK, free_ports
@@ -42,10 +44,19 @@ REQUESTS: dict[str, Callable[[int], tuple[str, object]]] = {
     "http_balance": lambda n: (f"GET /v1/accounts/{account_id(n % ACCOUNTS)}", {}),
     "http_transfer": lambda n: (f"PUT /v1/transfers/t{n:012}", leg(n)),
     "http_transaction": lambda n: (f"PUT /v1/transactions/x{n:012}", {"legs": [leg(n)] * 3}),
-    "http_last_20": lambda n: (f"GET /v1/accounts/{account_id(n % ACCOUNTS)}/transfers?limit=20", {}),
+    "http_capture": lambda n: (f"POST /v1/holds/h{n:012}/post", {}),
+    "http_last_20": lambda n: (f"GET /v1/accounts/{account_id(n % ACCOUNTS)}/transfers?limit=20&newest_first=true", {}),
 }
 LOADS = ["changes", "http_changes", "nats", *WEBHOOKS, *REQUESTS]
-RATIOS = {"batch_50ms": "http_transfer", "concurrency_50ms": "webhook_50ms", "nats": "http_transfer", "changes": "bulk"}
+RATIOS = {
+    "batch_50ms": "http_transfer",
+    "concurrency_50ms": "webhook_50ms",
+    "nats": "http_transfer",
+    "changes": "bulk",
+    "http_transaction": "http_transfer",
+    "http_capture": "http_transfer",
+    "http_last_20": "http_balance",
+}
 
 
 def leg(n: int) -> dict[str, str]:
@@ -178,10 +189,13 @@ class Pipeline:
         async def keep_asking() -> None:
             transport, http = await asyncio.get_running_loop().create_connection(_Http, LOOPBACK, self._port)
             with contextlib.closing(transport):
-                while time.monotonic() < began + SECONDS:
-                    status, body = await http.call(*REQUESTS[load](next(numbers)))
+                while time.monotonic() < began + SECONDS and (number := next(numbers)) < (holds or inf):
+                    status, body = await http.call(*REQUESTS[load](number), key=f"c{number}" if holds else "")
                     assert status.startswith(b"2"), body
 
+        holds = self._events // 4 if load == "http_capture" else 0
+        placed = [transfer_of(leg(n) | {"id": f"h{n:012}"}, TransferFlag.PENDING) for n in range(holds)]
+        assert (await self._client.create_transfers(placed)).are_ok
         numbers, began = count(), time.monotonic()
         await asyncio.gather(*(keep_asking() for _ in range(CONNECTIONS)))
         return next(numbers) / (time.monotonic() - began)
