@@ -14,6 +14,7 @@ from raftpay.client.arguments import EventBatch
 from raftpay.client.async_client import AsyncClient
 from raftpay.client.creating import check_known
 from raftpay.client.lanes import GATHERED_MAX, Answer, Call, GatheringLane, SharedRequest, Spans
+from raftpay.client.reports import check_closed
 from raftpay.client.transactions import TransactionOutcome, TransactionOutcomes
 from raftpay.errors import ProtocolError
 from raftpay.ledger import (
@@ -23,6 +24,7 @@ from raftpay.ledger import (
     CreateAccountResult,
     CreateTransferResult,
     OperatorResult,
+    PeriodLock,
     Receipt,
     Transaction,
     TransactionRecord,
@@ -31,7 +33,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.rules.create_transactions import leg_id
-from raftpay.operations import AccountAct, AccountUpdate, Operation, Operations, ResultNumber
+from raftpay.operations import AccountAct, AccountUpdate, Operation, Operations, PeriodEnd, ResultNumber
 from raftpay.operations.echoes import SUFFIX, Echo, Record
 from raftpay.wire.rpc import RpcResponse, decode_value
 
@@ -52,13 +54,14 @@ class _Transacted(Struct, array_like=True, frozen=True):
     echo: Echo[TransactionRecord] | None = None
 
 
-class _Acted(Struct, array_like=True, frozen=True):
+class _Acted(Struct, Generic[Record], array_like=True, frozen=True):
     timestamp: int
     number: ResultNumber
-    echo: Echo[AccountRecord] | None = None
+    echo: Echo[Record] | None = None
 
 
-_ACTED: Final = msgpack.Decoder(_Acted, strict=False)
+_ACTED: Final = msgpack.Decoder(_Acted[AccountRecord], strict=False)
+_CLOSED: Final = msgpack.Decoder(_Acted[PeriodLock], strict=False)
 _DECODERS: Final[dict[str, msgpack.Decoder[Any]]] = {  # Any: one of the above
     Operations.create_accounts.name: msgpack.Decoder(_Created[AccountRecord], strict=False),
     Operations.create_transfers.name: msgpack.Decoder(_Created[TransferRecord], strict=False),
@@ -139,10 +142,17 @@ class EchoClient(AsyncClient):
     ) -> tuple[Outcome[OperatorResult], Heard[AccountRecord]]:
         # Any: the reply is that of the variant.
         act: Operation[Any, Any] = Operations.operate if isinstance(request, AccountAct) else Operations.update_account
-        reply: _Acted = await self._ask(act, request, variant=(act.name + SUFFIX, _ACTED))
+        reply: _Acted[AccountRecord] = await self._ask(act, request, variant=(act.name + SUFFIX, _ACTED))
         check_known(OPERATOR_RESULTS, bytes([reply.number]))
         outcome, echo = Outcome(OPERATOR_RESULTS.members[reply.number], reply.timestamp), reply.echo
         return outcome, (echo.items[0], echo.units) if echo and isinstance(echo.items[0], AccountRecord) else None
+
+    async def lock_period(self, request: PeriodEnd) -> PeriodLock:
+        """Every node that can close a period sends this echo."""
+        act: Operation[Any, Any] = Operations.close_period  # Any: as above
+        reply = await self._ask(act, request, variant=(act.name + SUFFIX, _CLOSED))
+        check_closed(request.through, reply.number)
+        return cast(PeriodLock, reply.echo.items[0])
 
     async def make_transfer(self, sent: Transfer) -> tuple[Outcome[CreateTransferResult], Heard[TransferRecord]]:
         made = cast("_EchoedOutcomes[CreateTransferResult]", await self.transfer_creation.create([sent], None))

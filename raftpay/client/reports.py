@@ -45,22 +45,31 @@ class Reports(Core):
 
         confirm: the same day again. mid_month: needed unless it is the last of its month. Raises Rejected.
         """
-        if type(through) is not date:
-            raise invalid("through", f"found {type(through).__name__}, expected a datetime.date")
-        if confirm != through:
-            raise invalid("confirm", f"found {confirm}, expected {through} again. Nothing was closed")
-        if through.day != monthrange(through.year, through.month)[1] and not mid_month:
-            advice = "Nothing was closed. If you mean that day, add mid_month (--mid-month)"
-            raise invalid("through", f"{through} is not the last day of its month. {advice}")
-        _, result = await self._ask(Operations.close_period, rows.PeriodEnd(through), deadline_s=deadline_s)
-        if result == SettingResult.DAY_NOT_OVER:
-            raise invalid("through", f"{through} is not over yet, by the ledger's clock and offset. Nothing was closed")
-        # If a later day is closed, so is this one.
-        if result not in (SettingResult.DONE, SettingResult.PERIOD_CLOSED):
-            raise invalid("through", f"found {through}, expected a day after 1970-01-01")
+        asked = period_end(through, confirm=confirm, mid_month=mid_month)
+        check_closed(through, (await self._ask(Operations.close_period, asked, deadline_s=deadline_s))[1])
 
     async def set_day_offset(self, minutes: int, *, deadline_s: float | None = None) -> None:
         """Let days end at midnight of a zone so many minutes ahead of UTC. Raises Rejected once a period is closed."""
         _, result = await self._ask(Operations.set_day_offset, rows.DayOffset(minutes), deadline_s=deadline_s)
         if result:
             raise invalid("minutes", "a period is closed, and another offset would change its figures")
+
+
+def period_end(through: date, *, confirm: date, mid_month: bool) -> rows.PeriodEnd:
+    """Raises Rejected."""
+    if type(through) is not date:
+        raise invalid("through", f"found {type(through).__name__}, expected a datetime.date")
+    if confirm != through:
+        raise invalid("confirm", f"found {confirm}, expected {through} again. Nothing was closed")
+    if through.day != monthrange(through.year, through.month)[1] and not mid_month:
+        advice = "Nothing was closed. If you mean that day, add mid_month (--mid-month)"
+        raise invalid("through", f"{through} is not the last day of its month. {advice}")
+    return rows.PeriodEnd(through)
+
+
+def check_closed(through: date, result: int) -> None:
+    if result == SettingResult.DAY_NOT_OVER:
+        raise invalid("through", f"{through} is not over yet, by the ledger's clock and offset. Nothing was closed")
+    # If a later day is closed, so is this one.
+    if result not in (SettingResult.DONE, SettingResult.PERIOD_CLOSED):
+        raise invalid("through", f"found {through}, expected a day after 1970-01-01")

@@ -8,7 +8,14 @@ from typing import Final, Generic, TypeVar
 from msgspec import Struct
 
 SUFFIX: Final = "+echo"
-ECHOED: Final = ("create_accounts", "create_transfers", "create_transactions", "update_account", "operate")
+ECHOED: Final = (
+    "create_accounts",
+    "create_transfers",
+    "create_transactions",
+    "update_account",
+    "operate",
+    "close_period",
+)
 
 Record = TypeVar("Record")
 
@@ -18,7 +25,7 @@ class Echo(Struct, Generic[Record], array_like=True, frozen=True, gc=False):
 
     items: for each event that is in effect, its record. For a new transfer or transaction without flags, only the
         currency of each leg: the rest is in the request and the reply. For a transfer whose id was spent, the number
-        of the first refusal. Otherwise None.
+        of the first refusal. Otherwise None. close_period has one item, the lock.
     """
 
     by: str

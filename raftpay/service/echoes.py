@@ -25,12 +25,13 @@ from raftpay.ledger import (
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.money.units import units_in
-from raftpay.operations import AccountAct, AccountUpdate
+from raftpay.operations import AccountAct, AccountUpdate, PeriodEnd
 from raftpay.operations.echoes import Echo
 from raftpay.service.calls import Call, StandIn
 from raftpay.service.own_accounts import concerns
 from raftpay.service.questions import LIGHT_ROWS_MAX
 from raftpay.service.reads import LinearizableReads
+from raftpay.service.reports import period_lock
 from raftpay.service.requests import CheckedRequest
 
 # Of a request; the size also of its records.
@@ -50,7 +51,7 @@ class Echoing(StandIn):
 
     def expect(
         self,
-        request: CheckedRequest | AccountAct | AccountUpdate,
+        request: CheckedRequest | AccountAct | AccountUpdate | PeriodEnd,
         prefix: str,
         ledger: Ledger,
         reads: LinearizableReads,
@@ -64,7 +65,9 @@ class Echoing(StandIn):
     def answer(self, reply: object, *, size_bytes_max: int | None = None) -> None:
         assert isinstance(reply, tuple), "a time, the results, and for transactions the receipts"
         self.is_open, request, numbers = False, self._request, reply[1]
-        if not isinstance(request, CheckedRequest):
+        if isinstance(request, PeriodEnd):
+            self._call.answer((*reply, self._echo([period_lock(self._ledger)])))
+        elif not isinstance(request, CheckedRequest):
             self._look_up(reply, self._accounts([request.account_id if OperatorResult(numbers).is_ok else ""]), 1)
         elif request.event_count > ROWS_MAX or request.size_bytes > SIZE_BYTES_MAX:
             self._call.answer(reply)

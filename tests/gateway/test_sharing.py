@@ -56,7 +56,7 @@ def test_unread_replies_use_up_only_their_own_share(secure_cluster, admin):
     metadata = {str(key): '"' * 250 for key in range(15)}
     assert admin.create_accounts([Account(f"wide{n}", "EUR", metadata=metadata) for n in range(200)])
     page = "GET /v1/accounts?prefix=wide&limit=1000"
-    with limited(secure_cluster, held_bytes_max=700_000) as (_, begin):
+    with limited(secure_cluster, held_bytes_max=400_000) as (_, begin):
         assert [begin(page, token) for token in (hog, hog, other)] == [200, 503, 200]
 
 

@@ -17,20 +17,23 @@ from raftpay.ledger.types import LEGS_MAX
 from raftpay.operations import Role
 from tests.gateway.web import in_thread
 
-# They make no reply from a record, and take a trip for each kind of work.
-OF_SEVERAL_STEPS = {"POST /v1/iso20022", "POST /v1/period/close"}
+# The first has a test of its own. A message is paid in several steps, like a file.
+OTHERS = {"POST /v1/period/close", "POST /v1/iso20022"}
 _numbers = itertools.count()
 
 
 @pytest.fixture
 def trips(monkeypatch):
-    """The methods that clients in this process send, apart from those that keep in touch."""
+    """What the nodes answer to clients in this process, apart from keeping in touch and finding the leader."""
     sent, request = [], Connection.request
 
-    def noted(self, method, *more):
-        if method not in ("log_in", "greet", "status", "members"):
-            sent.append(method)
-        return request(self, method, *more)
+    def noted(self, method, params, on_ending, *more, **how):
+        def ended(ending):
+            if method not in ("log_in", "greet", "status", "members") and not getattr(ending, "error", ending):
+                sent.append(method)
+            on_ending(ending)
+
+        return request(self, method, params, ended, *more, **how)
 
     monkeypatch.setattr(Connection, "request", noted)
     return sent
@@ -75,7 +78,7 @@ def writes(own):
 def test_every_write_route_is_counted():
     routes = {f"{route.method} {route.path}" for route in ROUTES if route.method != "GET"}
 
-    assert routes - OF_SEVERAL_STEPS == {write[0] for write in writes("")}
+    assert routes - OTHERS == {write[0] for write in writes("")}
 
 
 def payer(secure, admin, *, is_limited=False):
@@ -84,8 +87,6 @@ def payer(secure, admin, *, is_limited=False):
     assert admin.create_accounts([Account(id_, "USDC") for id_ in (f"{own}a", f"{own}b", "outside")])
     rights = {"accounts": own} if is_limited else {"extra": ["force"]}
     web = replace(secure, token=admin.add_access(own[:-1], Role.PAYER, **rights))
-    # It finds the leader, and learns no currency.
-    assert web("PATCH", f"/v1/accounts/{own}none", {"metadata": {"k": "v"}}).status == 404
     return web, own
 
 
@@ -110,16 +111,18 @@ def test_a_write_and_its_repeat_take_one_trip_and_say_what_a_lookup_says(secure,
                 assert b'"decimals":6' in reply.data
 
 
-def test_a_freeze_and_the_reason_of_a_spent_id_take_one_trip(secure, admin, trips):
+def test_a_freeze_a_close_and_the_reason_of_a_spent_id_take_one_trip(secure, admin, trips):
     web, own = payer(secure, admin)
     controller = replace(secure, token=admin.add_access("controller", Role.CONTROLLER))
-    controller("PATCH", "/v1/accounts/none", {"frozen": True})
     trips.clear()
 
     assert controller("PATCH", f"/v1/accounts/{own}a", {"frozen": True})["status"] == "frozen"
+    lock = controller("POST", "/v1/period/close", {"through": "2020-01-31", "confirm": "2020-01-31"}).json
     first, again = (web.pay("spent", f"{own}a", f"{own}b", 1) for _ in range(2))
 
-    assert (again["code"], again["reason"], len(trips)) == ("id_already_failed", first["code"], 3)
+    assert (again["code"], again["reason"]) == ("id_already_failed", first["code"])
+    assert trips == ["operate+echo", "close_period+echo", "create_transfers+echo", "create_transfers+echo"]
+    assert lock == controller.get("/v1/period")
     limited, other = payer(secure, admin, is_limited=True)
     assert "reason" not in limited.pay("spent", f"{other}a", f"{other}b", 1).json
 

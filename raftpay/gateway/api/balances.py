@@ -11,11 +11,10 @@ from msgspec.structs import astuple, replace
 from raftpay.app.periods import sums_as_of
 from raftpay.app.units import units_for
 from raftpay.app.views import BalanceView, Timestamp
-from raftpay.errors import ClientError
+from raftpay.client.reports import period_end
 from raftpay.gateway.asked import Asked
 from raftpay.gateway.downloads import CSV, download
 from raftpay.gateway.fields import ByDate, Cursor, Limit, When
-from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import Call, route
 from raftpay.ledger import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
 from raftpay.money.units import decimals_of
@@ -111,8 +110,4 @@ async def close_period(call: Call, body: PeriodEnd) -> PeriodLock:
 
     Transfers with such a value date are then refused. Safe to repeat.
     """
-    await call.client.close_period(body.through, confirm=body.confirm, mid_month=body.mid_month)
-    try:
-        return await call.client.period()
-    except ClientError as error:
-        raise problem("outcome_unknown", f"it is closed, but the lock cannot be read back: {error}") from error
+    return await call.client.lock_period(period_end(body.through, confirm=body.confirm, mid_month=body.mid_month))
