@@ -394,7 +394,13 @@ def promote(settings: Settings, payments: int, out: Path | None) -> int:
 @operator_option
 @pass_settings
 def system(
-    settings: Settings, disasters: tuple[str, ...], seed: int | None, unattended: bool, out: Path | None, **given: float
+    settings: Settings,
+    /,
+    disasters: tuple[str, ...],
+    seed: int | None,
+    unattended: bool,
+    out: Path | None,
+    **given: float,
 ) -> int:
     """Let disasters strike a whole payment system.
 
@@ -429,7 +435,7 @@ def system(
 @out_option
 @operator_option
 @pass_settings
-def harmless(settings: Settings, minutes: float, seed: int | None, out: Path | None, **given: float) -> int:
+def harmless(settings: Settings, /, minutes: float, seed: int | None, out: Path | None, **given: float) -> int:
     """Check that everyday events cause no automatic recovery.
 
     The system of `drill system`, with a spare and an armed standby, goes through rolling restarts, bulk, short

@@ -110,7 +110,7 @@ def _set_arming(settings: Settings, silence_s: float | None, *, admits: bool) ->
     found = _following(_leader(settings))
     emit(msgspec.to_builtins(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
     if silence_s:
-        say("Before you stop the first cluster or its backup, run `raftpay maintenance`: or this standby takes over.")
+        say("Run `raftpay maintenance` before you stop the first cluster, or this standby takes over.")
     return ExitCode.OK
 
 

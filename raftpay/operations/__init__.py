@@ -388,7 +388,7 @@ class Write(Operation[Asked, Reply]):
     """look_at: None if it is safe to send again. Otherwise, where a caller in doubt sees whether it happened."""
 
     def __init__(
-        self, request: type[Asked], reply: type[Reply], role: Role, sentence: str, *, look_at: str | None
+        self, request: type[Asked], reply: type[Reply] | UnionType, role: Role, sentence: str, *, look_at: str | None
     ) -> None:
         super().__init__(request, reply, role, sentence)
         self.kind, self.look_at = Kind.ACT if look_at else Kind.ONCE, look_at or ""

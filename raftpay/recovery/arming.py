@@ -118,7 +118,7 @@ def pause_promotion(config: ClusterConfig, until_ns: int) -> str:
 
     Returns a warning if one has decided to already, or "". Raises StorageError, ConfigError.
     """
-    places = [config.backup and config.backup.target, config.standby and config.standby.source]
+    places = [config.backup.target if config.backup else "", config.standby.source if config.standby else ""]
     urls = [url for url in dict.fromkeys(places) if url]
     # A mount point without its volume would take the record, and no standby would see it.
     stores = [store for store in map(open_store, urls) if store.list(STATES, limit=1)]

@@ -74,7 +74,7 @@ SICK = {
 }
 
 CLOSED = EpochInfo(2, is_open=False)
-UNINFORMED = {"epoch": EpochInfo(2, is_open=False, origin_id=7), "following": None}
+UNINFORMED = {"epoch": EpochInfo(2, is_open=False, origin_id=7), "founding_id": 8}
 SHIPS = ShippingInfo(True, 1.0, "")
 
 
@@ -114,7 +114,7 @@ REPORTED = [
     ("standby_stalled", 0, lambda s: standby(s, "no route")),
     ("standby_orphaned", 0, lambda s: standby(s, "replaced", is_orphaned=True)),
     ("standby_unusable", 0, lambda s: standby(s, has_other_cas=True)),
-    ("standby_uninformed", 0, lambda s: standby(s).says(ALL, founding_id=8).says("n2", **UNINFORMED)),
+    ("standby_uninformed", 0, lambda s: standby(s).says("n2", **UNINFORMED)),
     ("promotion_held_back", 0, lambda s: armed(s, "armed", "start n3")),
     (None, 0, lambda s: armed(s, "paused", "it is paused")),
     (None, 0, lambda s: armed(s, "armed", "")),

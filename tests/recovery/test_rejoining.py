@@ -9,6 +9,7 @@ from click.testing import CliRunner
 
 from raftpay.config import render_local
 from raftpay.drills.system.sites import wait_until
+from raftpay.drills.system.web import fetch
 from raftpay.errors import Rejected
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
@@ -32,7 +33,9 @@ def conditions(cluster):
 
 def unstarted(folder, cluster_id, settings):
     folder.mkdir()
-    (folder / "cluster.toml").write_text(render_local(cluster_id=cluster_id, ports=free_pairs(3)) + settings)
+    pairs = free_pairs(4)
+    nodes = render_local(cluster_id=cluster_id, ports=pairs[:3], metrics_ports=pairs[3][:1])
+    (folder / "cluster.toml").write_text(nodes + settings)
     return LocalCluster(folder)
 
 
@@ -107,14 +110,27 @@ def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path
     run(east, "standby switch --yes")
     run(east, "standby switch --yes", 6)
     run(west, "standby rejoin")
+    assert wait_until(lambda: fetch(int(west.config.node("n1").metrics.split(":")[1]), "/ready")[0] == 200)
     run(east, "transfer bank alice 1.00 --id home")
     assert wait_until(lambda: "alice" in run(west, "transfer show home --local", None))
     assert "not armed" in run(west, "standby status")
 
+    # The live site stops. An empty node of it does not rejoin either, and recover disarms.
+    run(west, "standby arm")
+    east.kill_all()
+    shutil.rmtree(east.config.node("n3").data)
+    east.start_node("n3")
+    with pytest.raises(Rejected, match="has the live ledger"):
+        site._ask("n3", Rejoin("look"))
+    east.kill("n3")
+    for node in lab.config.nodes.values():
+        shutil.rmtree(node.data)
+    run(lab, f"recover plan {east.config.node('n1').data} --identity {identity} --out {tmp_path}/plan")
+    assert "disarmed" in run(lab, f"recover apply {tmp_path}/plan --identity {identity} --ignore-backup")
+
     # A node that leaves the target would not see a successor there.
     run(west, "standby arm")
     east.config_path.write_text(east.config_path.read_text().partition("[backup]")[0])
-    east.kill("n1")
     east.start_node("n1")
     assert wait_until(lambda: "without a lease" in run(west, "standby status", None))
     assert "without a lease" in run(west, "standby arm", 1)

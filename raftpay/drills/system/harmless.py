@@ -71,7 +71,10 @@ class _Events:
     def restarts(self) -> None:
         for site in (self._live, self._other):
             for name in site.cluster.names:
-                self._dice.choice([site.cluster.stop_node, site.cluster.kill])(name)
+                if self._dice.random() < 0.5:
+                    site.cluster.stop_node(name)
+                else:
+                    site.cluster.kill(name)
                 site.cluster.start_node(name)
                 site.cluster.wait_answer(name, timeout_s=PATIENCE_S)
                 site.wait_applied(name)
