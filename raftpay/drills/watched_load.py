@@ -37,7 +37,7 @@ class Beat(Struct, frozen=True, array_like=True):
 class Progress(Struct, frozen=True):
     """count: None before the first look at the ledger. unchecked: why the last look failed, or "".
 
-    failure: what has ended the load, or "". wait_max_s: of any answered payment.
+    failure: what has ended the load, or "". wait_max_s: of any payment, also while none is answered.
     """
 
     is_running: bool
@@ -78,11 +78,12 @@ class WatchedLoad(Payers):
             self._judge = threading.Thread(target=self._look, name="raftpay-judge", daemon=True)
             self._judge.start()
         failure = self._ended.exception() if self._ended.done() else None
+        silence_s = time.monotonic() - self.acks[-1].at_s if self.acks and not self._ended.done() else 0.0
         return Progress(
             is_running=self.is_running,
             acknowledged=self.answered - self.refused,
             refused=self.refused,
-            wait_max_s=self._wait_max_s,
+            wait_max_s=max(self._wait_max_s, silence_s),
             count=self._count,
             unchecked=self._unchecked,
             failure=str(failure or ""),
