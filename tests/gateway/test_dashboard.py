@@ -17,6 +17,7 @@ from raftpay.local.ports import free_ports
 from raftpay.operations import OfRelay, Operations, RelayAct, Role
 from raftpay.operations.relays import RelayProgress, RelayReport
 from tests.gateway.browser import Browser, raftpay_up
+from tests.gateway.card_business import fill
 from tests.gateway.web import in_thread
 from tests.test_planted_faults import with_money_from_nowhere
 
@@ -29,8 +30,15 @@ KILL = {"node": "leader", "action": "kill"}
 
 
 @pytest.fixture(scope="module")
-def browser(tmp_path_factory):
-    with Browser(tmp_path_factory.mktemp("browser")) as firefox:
+def downloads(tmp_path_factory):
+    return tmp_path_factory.mktemp("downloads")
+
+
+@pytest.fixture(scope="module")
+def browser(tmp_path_factory, downloads):
+    saving = {"folderList": 2, "dir": str(downloads), "alwaysOpenPanel": False}
+    preferences = {f"browser.download.{name}": value for name, value in saving.items()}
+    with Browser(tmp_path_factory.mktemp("browser"), **preferences) as firefox:
         firefox.resize(1240, 900)
         yield firefox
 
@@ -78,8 +86,13 @@ def tab_to(page, selector):
 
 def ledger(page, **asked):
     """The rows that the page shows for this address."""
-    page.execute_script("location.hash = arguments[0]", urlencode(asked))
-    page.wait(lambda: page.texts("#ledger-title bdi") == list(asked.values()))
+    visit = "history.pushState(null, '', arguments[0]); dispatchEvent(new HashChangeEvent('hashchange'))"
+    page.execute_script(visit, f"#{urlencode(asked)}")
+    page.wait(lambda: page.texts("#ledger-title bdi") == list(asked.values())[:1])
+    return rows_of(page)
+
+
+def rows_of(page):
     page.wait_for_text("#ledger-time", "as of")
     rows = "[...document.querySelectorAll('#ledger tbody tr')]"
     return page.execute_script(f"return {rows}.map((row) => [...row.cells].map((cell) => cell.textContent))")
@@ -183,6 +196,8 @@ def test_a_failover_is_seen_and_the_page_says_when_the_cluster_has_ended(up, pag
     for node in ("n1", "n2", "n3"):
         page.order(node, "kill")
     page.wait_for_text("#sentence", "The cluster does not answer")
+    waited_s = web.get("/v1/tester")["load"]["wait_max_s"]
+    page.wait(lambda: web.get("/v1/tester")["load"]["wait_max_s"] > waited_s)
     page.order("n1", "start")
     page.wait_for_text("#sentence", "Payments have stopped")
 
@@ -234,3 +249,75 @@ def test_a_plain_gateway_has_no_buttons_and_says_that_its_cluster_does_not_answe
         page.get(f"{web.url}/docs")
         page.wait_for_text("h3", "GET /v1/activity")
         assert not re.search(r"undefined|\[object", page.texts("main")[0])
+
+
+# ---- support and finance
+
+
+@pytest.fixture(scope="module")
+def business(cluster, web):
+    with Client(cluster.addresses, deadline_s=60) as client:
+        fill(client)
+    return web
+
+
+def saved(page, folder, pattern):
+    page.one("#ledger .download").click()
+    return page.wait(lambda: "".join(file.read_text() for file in folder.glob(pattern))).splitlines()
+
+
+def test_the_tree_of_balances_stays_at_one_instant(business, page, downloads):
+    page.get(business.url)
+    page.one('#tabs [href="#balances"]').click()
+    page.one('[data-group="customers:"]')
+    closed = rows_of(page)
+    assert business.pay("meanwhile", "assets:bank", "customers:de:bob", 1).status == 201
+
+    for group in ("customers:", "customers:de:"):
+        page.one(f'[data-group="{group}"]').click()
+    page.wait_for_text(".tree a", "bob")
+
+    shown = {row[0]: row[-1] for row in rows_of(page)}
+    assert [shown[name] for name in ("de", "ann", "bob", "Total")] == [
+        "1,176.10 EUR",
+        "1,216.10 EUR",
+        "-40.00 EUR",
+        "0.00 EUR",
+    ]
+    page.one('[data-group="customers:"]').click()
+    assert rows_of(page) == closed
+    assert any(line.startswith("customers:,EUR,3,1976.10,") for line in saved(page, downloads, "Groups*.csv"))
+
+
+def test_a_statement_has_a_range_and_a_download(business, page, downloads):
+    page.get(business.url)
+    ledger(page, account="customers:de:ann")
+    for name, value in {"from": "2025-11-01", "to": "2025-11-30", "by": "value"}.items():
+        page.execute_script("arguments[0].value = arguments[1]", page.one(f'.filters [name="{name}"]'), value)
+    page.one(".filters .primary").click()
+
+    assert [(row[1], *row[-3:]) for row in rows_of(page)] == [("fee-11", "2025-11-30", "-4.90", "1,245.10")]
+    assert page.texts("#ledger dd")[-3:] == ["1,250.00 EUR", "-4.90 EUR", "1,245.10 EUR"]
+    assert page.texts("#ledger .badge") == ["Final"]
+    assert [line.split(",")[1] for line in saved(page, downloads, "Statement*.csv")] == ["id", "fee-11"]
+
+
+def test_a_payment_is_told_from_its_hold_to_its_refund(business, page):
+    page.get(business.url)
+    page.wait(lambda: business.get("/v1/transfers/auth-18")["pending_status"] == "expired")
+    assert [(row[1], *row[-2:]) for row in ledger(page, holds="")] == [("auth-17", "30.00", "90.00 EUR")]
+    assert [row[2] for row in ledger(page, search="Hotel Lindenhof")][-1] == "hold, 30.00 captured, open"
+
+    ledger(page, payment="refund-17")
+    assert page.texts(".story .step") == [
+        "Hold placed100.00 EUR",
+        "Hold raised to120.00 EUR",
+        "Captured30.00 EUR",
+        "Refunded10.00 EUR",
+    ]
+    assert page.texts("#ledger dd")[2:6] == ["30.00 EUR", "10.00 EUR", "20.00 EUR", "90.00 EUR"]
+    ledger(page, payment="auth-18")
+    assert page.texts(".story .step")[-1] == "Hold expired, which released41.00 EUR"
+
+    ledger(page, search="auth-19")
+    assert page.texts(".declined code")[0] == "exceeds_credits"

@@ -118,7 +118,7 @@ function drawLatency({ period, samples, beats, deeds, colour }) {
 }
 
 export function drawCharts({ activity, names, testing, seconds, isKnown }) {
-  if (!sizes.size) return;
+  if (!sizes.get(byId("rate"))?.width) return;
   const allDeeds = testing?.deeds ?? [];
   const allBeats = testing?.load?.beats ?? [];
   const to_s = Math.max(activity.time_s, allBeats.at(-1)?.[0] ?? 0, allDeeds.at(-1)?.time_s ?? 0);

@@ -1,11 +1,13 @@
 // Requests to the gateway, and the token that goes with them. No cookie: a foreign page could make the browser send it.
 
-import { byId, write } from "./elements.js";
+import { byId, element, write } from "./elements.js";
 
 const TOKEN = "raftpay-token";
 const REFUSAL = "raftpay-refusal";
 // Longer than the gateway's default deadline, so that its own explanation arrives.
 const TIMEOUT_S = 15;
+// For files and sums, which take many requests to the cluster.
+export const LONG_TIMEOUT_S = 600;
 
 // status: 0 if the gateway did not answer.
 export class Failure extends Error {
@@ -15,13 +17,13 @@ export class Failure extends Error {
   }
 }
 
-async function send(path, { body, timeout_s = TIMEOUT_S, token = sessionStorage.getItem(TOKEN) } = {}) {
+async function send(path, { body, isFile, timeout_s = TIMEOUT_S, token = sessionStorage.getItem(TOKEN) } = {}) {
   const headers = { ...(token && { Authorization: `Bearer ${token}` }), ...(body && { "Content-Type": "application/json" }) };
   const signal = AbortSignal.timeout(timeout_s * 1000);
   let reply, content;
   try {
     reply = await fetch(path, { method: body ? "POST" : "GET", headers, body: JSON.stringify(body), signal });
-    content = await reply.json();
+    content = await (isFile && reply.ok ? reply.blob() : reply.json());
   } catch {
     throw new Failure(0, "The gateway does not answer.");
   }
@@ -37,6 +39,13 @@ export async function ask(path, options) {
     if (failure.status === 401) signOut(failure.message);
     throw failure;
   }
+}
+
+// A plain link would go without the token. Nothing is saved unless the whole file has arrived.
+export async function download(path, name) {
+  const href = URL.createObjectURL(await ask(path, { isFile: true, timeout_s: LONG_TIMEOUT_S }));
+  element("a", { href, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(href), TIMEOUT_S * 1000);
 }
 
 // Reloads, so that nothing stays of what the token was allowed to see.

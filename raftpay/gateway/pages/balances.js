@@ -1,0 +1,74 @@
+// The tree of balances. Every branch is read from the position of the first answer, so that the parts add up.
+
+import { count, element, money, table } from "./elements.js";
+import { LONG_TIMEOUT_S, ask } from "./gateway.js";
+import { action, amount, byField, field, filters, link, lockNote, month, quiet, saving, withQuery } from "./records.js";
+
+const COLUMNS = { Group: "id", Accounts: "number", Debits: "number", Credits: "number", Held: "number", Balance: "number" };
+const DEPTH_MAX = 64;
+
+const partsOf = (prefix) => prefix.split(":").length;
+const sums = (query) => ask(withQuery("v1/balances", query), { timeout_s: LONG_TIMEOUT_S });
+
+function rowOf(level, cells) {
+  const { whole, add } = table(COLUMNS);
+  add(cells);
+  const row = whole.tBodies[0].rows[0];
+  row.style.setProperty("--level", level);
+  return row;
+}
+
+// One group: a row for each currency.
+function rowsOf(level, name, lines) {
+  return lines.map((line, index) => {
+    const numbers = [line.debits_posted, line.credits_posted, line.debits_pending].map((sum) => money(sum, line.decimals));
+    const row = rowOf(level, [index ? "" : name, count(line.accounts), ...numbers, amount(line.balance, line)]);
+    row.classList.toggle("continued", index > 0);
+    return row;
+  });
+}
+
+// A page of the groups right below a prefix.
+async function branch(when, prefix, level, cursor) {
+  const page = await sums({ ...when, prefix, depth: partsOf(prefix), cursor });
+  const rows = [...Map.groupBy(page.items, (line) => line.group)].flatMap(([group, lines]) => {
+    const name = (level && group.slice(prefix.length)) || group;
+    if (partsOf(group) === partsOf(prefix)) return rowsOf(level, link("account", group, { to: when.at, by: when.by }, name), lines);
+    const toggle = async (button) => {
+      const [last, isOpen] = [own.at(-1), button.ariaExpanded === "true"];
+      if (isOpen) while (last.nextSibling.style.getPropertyValue("--level") > level) last.nextSibling.remove();
+      else last.after(...(await branch(when, group, level + 1)));
+      button.ariaExpanded = String(!isOpen);
+    };
+    const own = rowsOf(level, action(name.slice(0, -1) || name, toggle, { "aria-expanded": "false", "data-group": group }), lines);
+    return own;
+  });
+  if (!page.next) return rows;
+  const more = rowOf(level, [action("More", async () => more.replaceWith(...(await branch(when, prefix, level, page.next))))]);
+  return [...rows, more];
+}
+
+export async function* balances(prefix, { at, by }) {
+  const form = filters(
+    { balances: "" },
+    [field("Accounts that begin with", "balances", prefix, { placeholder: "all" }), field("At the end of", "at", at, { type: "date" }), byField(by)],
+    link("balances", prefix, { by }, "Now"),
+    link("balances", prefix, { at: month(1).to, by }, "End of last month"),
+  );
+  yield form;
+  yield await lockNote(at, by);
+  const total = await sums({ prefix, at, by }).catch((failure) => {
+    if (failure.status === 403) failure.message += ". Enter its prefix above.";
+    throw failure;
+  });
+  if (!total.items.length) return yield quiet(`There ${at ? "was" : "is"} no such account.`);
+  const when = { at, by, position: total.position };
+  const file = (label, depth) => saving(`${label} as CSV`, withQuery("v1/balances.csv", { ...when, prefix, depth }), `${label} ${prefix} ${at ?? "now"}.csv`);
+  form.append(file("Groups", partsOf(prefix)), file("Accounts", DEPTH_MAX));
+  const [{ whole }, totals] = [table(COLUMNS), rowsOf(0, "Total", total.items)];
+  for (const row of totals) row.classList.add("total");
+  whole.className = "tree";
+  whole.tBodies[0].append(...(await branch(when, prefix, 0)), ...totals);
+  yield whole;
+  yield quiet("A balance is credits less debits. All figures are of one instant.");
+}

@@ -1,0 +1,117 @@
+// Transfers, open holds, and the story of one payment.
+
+import { element, money, withCode } from "./elements.js";
+import { ask } from "./gateway.js";
+import { amount, badge, field, figures, filters, link, listing, pathOf, quiet, remarks, time } from "./records.js";
+
+const has = (transfer, flag) => transfer.flags.includes(flag);
+const isSome = (minor) => Boolean(minor) && minor !== "0";
+// A row that only continues a hold has that hold's id, a space and a number.
+const isSuccessor = (one) => has(one, "pending") && one.id.includes(" ");
+const parties = (one) => [link("account", one.debit_account), link("account", one.credit_account)];
+
+export const marks = (transfer) => (has(transfer, "forced") ? [" ", badge("forced", "warn")] : []);
+
+function kindOf(one) {
+  if (has(one, "pending")) {
+    const captured = isSome(one.captured) && `${money(one.captured, one.decimals)} captured`;
+    const state = { pending: "open", posted: !captured && "captured" }[one.pending_status] ?? one.pending_status;
+    return ["hold", captured, state].filter(Boolean).join(", ");
+  }
+  const kinds = { adjust: "hold changed", post_pending: "capture", void_pending: "void", reversal: "refund" };
+  return Object.entries(kinds).find(([flag]) => has(one, flag))?.[1] ?? "transfer";
+}
+
+// Only a lookup by id tells what became of a hold.
+async function withWholeHolds(items) {
+  const shown = items.filter((one) => !isSuccessor(one));
+  const ids = shown.filter((one) => has(one, "pending") && one.captured == null).map((one) => ["id", one.id]);
+  const found = [];
+  while (ids.length) found.push(...(await ask(`v1/transfers?${new URLSearchParams(ids.splice(0, 20))}`)).items);
+  return shown.map((one) => found.find((hold) => hold.id === one.id) ?? one);
+}
+
+export const TRANSFERS = {
+  columns: { "Time (UTC)": "time", Id: "id", Kind: "", From: "id", To: "id", Reference: "text", Amount: "number" },
+  cells: (one) => [time(one.time), link("payment", one.id), [kindOf(one), ...marks(one)], ...parties(one), remarks(one), amount(has(one, "adjust") ? (one.hold_total ?? "0") : one.amount, one)],
+  complete: withWholeHolds,
+};
+const HOLDS = {
+  columns: { "Placed (UTC)": "time", Id: "id", From: "id", To: "id", Reference: "text", "Expires (UTC)": "time", Captured: "number", "Still held": "number" },
+  cells: (one) => [time(one.time), link("payment", one.id), ...parties(one), remarks(one), one.expires_at ? time(one.expires_at) : "never", money(one.captured, one.decimals), amount(one.remaining, one)],
+};
+
+export async function* holds(account) {
+  yield filters({ holds: "" }, [field("Account", "holds", account, { placeholder: "all" })]);
+  // A mistyped id must not read as an account without holds.
+  if (account) await ask(pathOf("accounts", account));
+  yield (await listing(HOLDS, "v1/holds", { account })) ?? quiet("No hold is open.");
+}
+
+export const declined = ({ result, sentence, iso_reason }) =>
+  element("article", { class: "declined" },
+    element("p", {}, badge("Declined", "bad"), " ", element("code", {}, result), iso_reason ? ` (${iso_reason})` : ""),
+    element("p", {}, ...withCode(sentence)),
+    quiet("No money moved under this id."));
+
+function step(title, sum, details, attributes = {}) {
+  const head = element("p", { class: "step" }, ...title, element("span", { class: "number" }, sum));
+  return element("li", attributes, head, quiet(...details.filter(Boolean).flatMap((one, index) => (index ? [" · ", one] : [one]))));
+}
+
+// Follows the money from step to step. total: what the hold has captured and still reserves.
+function retell(items, isComplete) {
+  const [first] = items;
+  const sums = { total: BigInt(first.amount), paid: 0n, refunded: 0n };
+  const shown = (minor) => amount(String(minor), first);
+
+  function titleOf(one, minor) {
+    if (has(one, "pending")) return ["Hold placed", minor];
+    if (has(one, "adjust")) {
+      const [before, after] = [sums.total, (sums.total = BigInt(one.hold_total ?? 0))];
+      return [after > before ? "Hold raised to" : after < before ? "Hold lowered to" : "Hold renewed for", after];
+    }
+    if (has(one, "void_pending")) return ["Hold voided, which released", minor];
+    if (has(one, "reversal")) {
+      const isBack = one.debit_account !== first.debit_account;
+      sums.refunded += isBack ? minor : -minor;
+      return [isBack ? "Refunded" : "Refund taken back", minor];
+    }
+    sums.paid += minor;
+    const rest = sums.total - sums.paid;
+    return [has(one, "post_pending") ? "Captured" : "Paid", minor, rest > 0 && `${shown(rest)} ${has(one, "keep_rest") ? "still held" : "released"}`];
+  }
+
+  const steps = items.map((one) => {
+    const [title, minor, note] = titleOf(one, BigInt(one.amount));
+    const details = [
+      `${time(one.time)} UTC`, element("bdi", {}, one.id), one.value_date && `value date ${one.value_date}`, note, one.by && `by ${one.by}`,
+      one.transaction_id && link("search", one.transaction_id, {}, `transaction ${one.transaction_id}`),
+      one.reference && one.reference !== first.reference && element("bdi", {}, one.reference),
+    ];
+    return step([title, ...marks(one)], shown(minor), details, has(one, "pending") || has(one, "void_pending") ? {} : { class: "moves" });
+  });
+  if (first.pending_status === "expired" && isComplete) {
+    const place = items.filter((one) => one.time < first.expires_at).length;
+    steps.splice(place, 0, step(["Hold expired, which released"], shown(sums.total - sums.paid), [`${time(first.expires_at)} UTC`]));
+  }
+  return { steps, named: { Paid: shown(sums.paid), Refunded: shown(sums.refunded), Net: shown(sums.paid - sums.refunded) } };
+}
+
+export async function* payment(id) {
+  const story = await ask(`${pathOf("transfers", id)}/story`);
+  if (story.declined) return yield declined(story.declined);
+  const [first] = story.items;
+  const [[from, to], { steps, named }] = [parties(first), retell(story.items, story.is_complete)];
+  const open = first.pending_status === "pending" && first.remaining;
+  yield figures({
+    From: from,
+    To: to,
+    ...(story.is_complete && named),
+    ...(open && { "Still held": amount(first.remaining, first) }),
+  });
+  yield element("p", { class: "text" }, ...remarks(first));
+  yield element("ol", { class: "story" }, ...steps);
+  if (open) yield quiet(`The hold is open, and ${first.expires_at ? `expires at ${time(first.expires_at)} UTC` : "never expires"}.`);
+  if (!story.is_complete) yield element("p", { class: "warn" }, "There may be more steps: see the account's statement.");
+}

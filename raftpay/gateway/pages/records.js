@@ -1,0 +1,120 @@
+// What all views of the ledger are made of: links, tables that grow page by page, filters and downloads.
+
+import { element, money, table, write } from "./elements.js";
+import { Failure, ask, download } from "./gateway.js";
+
+const PAGE = 50;
+// A page can be empty before the end. After so many the reader decides whether to go on.
+const EMPTY_PAGES_MAX = 20;
+
+const given = (query) => Object.fromEntries(Object.entries(query).filter(([, value]) => value));
+export const withQuery = (path, query) => `${path}?${new URLSearchParams(given(query))}`;
+export const link = (kind, id, more = {}, text = id) => element("a", { href: `#${new URLSearchParams({ [kind]: id, ...given(more) })}` }, text);
+export const quiet = (...text) => element("p", { class: "quiet" }, ...text);
+export const badge = (text, tone = "") => element("span", { class: `badge ${tone}` }, text);
+export const time = (timestamp) => timestamp.slice(0, 19).replace("T", " ");
+export const amount = (minor, { decimals, currency }) => `${money(minor, decimals)} ${currency}`;
+export const figures = (named) =>
+  element("dl", { class: "figures" }, ...Object.entries(named).map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))));
+// A browser resolves these in a path, however they are encoded.
+export const fitsPath = (id) => ![".", ".."].includes(id);
+
+export function pathOf(kind, id) {
+  if (!fitsPath(id)) throw new Failure(400, "A browser cannot ask for this id: use the command line.");
+  return `v1/${kind}/${encodeURIComponent(id)}`;
+}
+
+export function remarks({ reference, metadata }) {
+  const pairs = Object.entries(metadata).map(([name, value]) => element("bdi", { class: "pair" }, `${name}=${value}`));
+  return [element("bdi", {}, reference), ...pairs];
+}
+
+export function explained(failure) {
+  if (!(failure instanceof Failure)) throw failure;
+  return failure.status === 403 ? `Your token may not see this: ${failure.message}` : failure.message;
+}
+
+// null if there is no such thing.
+export const tryAsk = (path) => ask(path).catch((failure) => (failure.status === 404 ? null : Promise.reject(failure)));
+
+// A button that does one thing at a time, and says beside it why that failed.
+export function action(label, act, attributes = {}) {
+  const [button, note] = [element("button", { type: "button", ...attributes }, label), element("span", { class: "bad", role: "alert" })];
+  button.onclick = async () => {
+    if (button.ariaBusy === "true") return;
+    button.ariaBusy = "true";
+    try {
+      await act(button);
+      write(note, "");
+    } catch (failure) {
+      write(note, explained(failure));
+    }
+    button.ariaBusy = "false";
+  };
+  return element("span", { class: "action" }, button, note);
+}
+
+export const saving = (label, path, name) => action(label, () => download(path, name.replace(/[^\w.-]+/g, "_")), { class: "download" });
+
+export async function nextPage(path, query, cursor) {
+  let page = { next: cursor };
+  for (let asked = 0; asked < EMPTY_PAGES_MAX; asked++) {
+    page = await ask(withQuery(path, { limit: PAGE, ...query, cursor: page.next }));
+    if (page.items.length || !page.next) break;
+  }
+  return page;
+}
+
+// A table that grows page by page; null if there is nothing. kind.complete: may replace the items of a page.
+export async function listing(kind, path, query, first) {
+  let page = first ?? (await nextPage(path, query));
+  if (!page.items.length && !page.next) return null;
+  const { whole, add } = table(kind.columns);
+  const more = action("More", async () => take(await nextPage(path, query, page.next)));
+  async function take(fresh) {
+    ((await kind.complete?.(fresh.items)) ?? fresh.items).map(kind.cells).forEach(add);
+    page = fresh;
+    more.hidden = !page.next;
+  }
+  await take(page);
+  return element("div", {}, whole, element("p", { class: "row" }, more));
+}
+
+export const field = (label, name, value, attributes) =>
+  element("label", {}, label, element("input", { name, value: value ?? "", spellcheck: "false", autocapitalize: "off", ...attributes }));
+
+export function byField(by) {
+  const choice = element("select", { name: "by" }, new Option("Booking (UTC)", ""), new Option("Value date", "value", false, by === "value"));
+  return element("label", {}, "Dated by", choice);
+}
+
+// The fields go into the address, so that every view can be sent to a colleague.
+export function filters(kept, fields, ...beside) {
+  const form = element("form", { class: "filters" }, ...fields, element("button", { class: "primary" }, "Show"), ...beside);
+  form.onsubmit = (event) => {
+    event.preventDefault();
+    visit({ ...kept, ...given(Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, value.trim()]))) });
+  };
+  return form;
+}
+
+export function visit(asked) {
+  history.pushState(null, "", `#${new URLSearchParams(asked)}`);
+  dispatchEvent(new HashChangeEvent("hashchange"));
+}
+
+// The first and the last day of the month so many before this one.
+export function month(before) {
+  const now = new Date();
+  const day = (months, date) => new Date(Date.UTC(now.getUTCFullYear(), now.getUTCMonth() + months, date)).toISOString().slice(0, 10);
+  return { from: day(-before, 1), to: day(1 - before, 0) };
+}
+
+// Whether the figures up to that value date are final. Ask before reading them: the lock may come in between.
+export async function lockNote(day, by) {
+  const { closed_through } = await ask("v1/period");
+  const lock = closed_through ? `The ledger is closed through ${closed_through}.` : "No period is closed.";
+  if (!day || by !== "value") return quiet(lock);
+  if (closed_through && day <= closed_through) return quiet(badge("Final", "good"), ` ${lock}`);
+  return quiet(badge("Open", "warn"), ` A back-dated transfer can still change these figures. ${lock}`);
+}
