@@ -19,10 +19,11 @@ from raftpay.ledger.days import date_of
 from raftpay.ledger.records import BalanceRecord, SentRecord
 from raftpay.ledger.row import COLUMNS, Movement
 from raftpay.ledger.sealed import AccountRow, AccountRows, RowQuery
+from raftpay.ledger.tables.pendings import STATUS_NAMES, status_after
 
 # The cells of a row in compiled code. The balances are those of the account that is asked for.
 _BALANCES: Final = BalanceRecord.__struct_fields__[1:5]
-_CELLS: Final = [*(column.name for column in COLUMNS), *_BALANCES, "currency"]
+_CELLS: Final = [*(column.name for column in COLUMNS), *_BALANCES, "currency", "pending_status"]
 # The fields of records that have another name than their cell.
 _RENAMED: Final = {"debit_account": "debit", "credit_account": "credit", "by": "caller", "transfer_id": "id"}
 
@@ -86,13 +87,19 @@ def _last_until(lookup: Lookup, entries: range, time: int) -> int | None:
 def compiled_pager(archive: Archive) -> Pager:
     plain = SentRecord("", "", "", 0, "", 0, "", 0, "", 0, 0, "", {}, "", "")
     forms = [*map(_form_of, (plain, structs.replace(plain, value_date=date_of(1)), BalanceRecord(0, 0, 0, 0, 0)))]
-    makers = Movement, AccountRow, AccountRows, _encoded_date
+    makers = Movement, AccountRow, AccountRows, Raw, _encoded_date, _encoded_status
     return cast("Pager", native.paging.Pager(archive.lookup, archive.sealed.segment_of_row, makers, forms))
 
 
 @lru_cache(maxsize=1024)
 def _encoded_date(day: int) -> bytes:
     return msgpack.encode(date_of(day))
+
+
+@lru_cache
+def _encoded_status(flags: int) -> bytes:
+    """Of a hold that a row with these flags has ended."""
+    return msgpack.encode(STATUS_NAMES[status_after(flags)])
 
 
 def _form_of(record: Struct) -> list[bytes | int]:

@@ -16,12 +16,14 @@ import numpy as np
 
 from raftpay.archive.archive import Archive
 from raftpay.archive.index.keys import Kind, Packed
+from raftpay.errors import CorruptionError
 from raftpay.ledger.sealed import Targeting
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.transfers import TARGETED
 
 # From so many targeting rows on, their sum is kept.
 _MANY: Final = 4
+_FEW_ROWS: Final = 32
 # About 15 MB. The least recently used goes first.
 _SUMS_MAX: Final = 65_536
 # The work of a slice: rows that the index has led to, or rows in a row.
@@ -48,6 +50,11 @@ class Targets:
             return found
         among = range(sealed.ordinal_of(min(rows)), sealed.ordinal_of(end - 1) + 1)
         unknown = [row for row in rows if row not in self._sums]
+        if len(unknown) == len(rows) <= _FEW_ROWS:
+            ordinals = yield from self._archive.reading.do(partial(self._try_few, rows, among.start))
+            if ordinals is not None:
+                yield from self._add(found, rows, sorted({one for one in ordinals if one in among}))
+                return found
         hits = yield from self._archive.index.find(Kind.TARGET, Packed.of_rows(unknown), among, _MANY)
         counts = Counter(at for at, _ in hits)
         few = {row for at, row in enumerate(unknown) if counts[at] < _MANY}
@@ -56,6 +63,13 @@ class Targets:
             if row not in few and (total := (yield from self._sum_of(row, among))) != _NONE:
                 found[row] = total
         return found
+
+    def _try_few(self, rows: Sequence[int], first: int) -> list[int] | None:
+        """The quick way for rows that have about one targeting row each, or none."""
+        try:
+            return self._archive.index.try_few(Kind.TARGET, Packed.of_rows(rows), first, len(rows) + _MANY - 2)
+        except CorruptionError:
+            return None
 
     def _sum_of(self, row: int, among: range) -> Slices[Targeting]:
         first, total = self._sums.get(row, (among.start, _NONE))

@@ -13,6 +13,6 @@ class Pager:
         self,
         lookup: Callable[[int], object],
         segment_of_row: Callable[[int], int],
-        makers: tuple[type, type, type, Callable[[int], bytes]],
+        makers: tuple[type, type, type, type, Callable[[int], bytes], Callable[[int], bytes]],
         forms: list[list[bytes | int]],
     ) -> None: ...

@@ -1,8 +1,8 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, auto_pickle=False
 """The rows of an account, from lookup files into a reply. archive/paging.py is the specification.
 
-A row becomes an object only if the query asks for objects, or if Python must make its record: a hold, whose status
-changes; metadata with an escaped character; a value in a column that this module does not know.
+A row becomes an object only if the query asks for objects, or if Python must make its record: a hold whose end is not
+among the rows read before it; metadata with an escaped character; a value in a column that this module does not know.
 """
 
 cimport cython
@@ -11,9 +11,6 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport INT64_MAX, uint8_t, uint32_t
 from libc.string cimport memcpy
-
-cdef object Raw
-from msgspec import Raw
 
 ctypedef long long int64
 ctypedef unsigned long long uint64
@@ -31,12 +28,15 @@ cdef enum:
     PENDING = 2
     NOTE = 1 << 14
     EXPIRY = 1 << 15
-    TARGETED = 4 | 8 | 512 | EXPIRY
+    ENDING = 4 | 8 | EXPIRY
+    TARGETED = ENDING | 512
+
+cdef enum:
+    ENDINGS_MAX = 64
 
 # The crc32 of this file as it was compiled (hatch_build.py).
 SOURCE_CRC = RAFTPAY_SOURCE
 
-cdef object NOTHING = Raw(b"")
 cdef const char *DIGITS = b"0123456789abcdef"
 
 include "paging_files.pxi"
@@ -49,19 +49,21 @@ cdef class Pager:
 
     _file, _place, _cells: of the current row. _text: the one that was read last.
     _reply: the rows that are in no list yet. _encoded: their number.
+    _ended, _ended_by: the holds that the rows so far have ended, and the flags of those rows. _endings: their number.
     """
 
-    cdef object _lookup, _segment_of_row, _Movement, _AccountRow, _AccountRows, _encoded_date
+    cdef object _lookup, _segment_of_row, _Movement, _AccountRow, _AccountRows, _Raw, _encoded_date, _encoded_status
     cdef list _transfer_form, _dated_form, _balance_form
     cdef Cache _cache
     cdef File _file
-    cdef int64 _place, _encoded
+    cdef int64 _place, _encoded, _endings
+    cdef int64[ENDINGS_MAX] _ended, _ended_by
     cdef int64[CELLS_MAX] _cells
     cdef Output _text, _reply
 
     def __cinit__(self, lookup, segment_of_row, makers, forms):
         self._lookup, self._segment_of_row = lookup, segment_of_row
-        self._Movement, self._AccountRow, self._AccountRows, self._encoded_date = makers
+        self._Movement, self._AccountRow, self._AccountRows, self._Raw, self._encoded_date, self._encoded_status = makers
         self._transfer_form, self._dated_form, self._balance_form = forms
         self._cache, self._text, self._reply = Cache(), Output(), Output()
 
@@ -76,7 +78,7 @@ cdef class Pager:
         cdef tuple names = query.names
         cdef list rows = []
         cdef Span entries
-        self._reply.size = self._encoded = 0
+        self._reply.size = self._encoded = self._endings = 0
         for number in numbers:
             self._file = self._open(number)
             entries = self._cache.entries(self._file, account, first, last)
@@ -88,6 +90,9 @@ cdef class Pager:
                     return self._AccountRows(self._flushed(rows), looked_at, next_row)
                 looked_at += 1
                 self._go_to(account, entry)
+                if cells[FLAGS] & ENDING and self._endings < ENDINGS_MAX:
+                    self._ended[self._endings], self._ended_by[self._endings] = cells[LINK], cells[FLAGS] & ENDING
+                    self._endings += 1
                 if cells[FLAGS] & (EXPIRY | NOTE) or code not in (-1, cells[CODE]) or (side and cells[side] != account):
                     continue
                 if (is_timed or cells[TIMESTAMP] < 0) and not query.time_from <= cells[TIMESTAMP] <= query.time_to:
@@ -194,8 +199,8 @@ cdef class Pager:
     cdef list _flushed(self, list rows):
         """With the encoded rows, as RowQuery.names says."""
         if self._encoded:
-            rows.append(Raw(self._reply.start()[: self._reply.size]))
-            rows += [NOTHING] * (self._encoded - 1)
+            rows.append(self._Raw(self._reply.start()[: self._reply.size]))
+            rows += [self._Raw(b"")] * (self._encoded - 1)
         self._reply.size = self._encoded = 0
         return rows
 
@@ -206,12 +211,24 @@ cdef class Pager:
             span = self._cache.text(self._file, column, self._place)
             if self._cells[column] or span.first != span.end:
                 return False
-        return not self._cells[FLAGS] & PENDING
+        return True
+
+    cdef bytes _status(self):
+        """Encoded; None if only the ledger knows it."""
+        cdef int64 at
+        if not self._cells[FLAGS] & PENDING:
+            return b"\xa0"
+        for at in range(self._endings):
+            if self._ended[at] == self._file.first + self._place:
+                return self._encoded_status(self._ended_by[at])
+        return None
 
     cdef bint _try_encode(self, tuple names, bint with_balances) except -1:
+        """The cells of a form are numbered as in archive.paging._CELLS."""
         cdef Py_ssize_t start = self._reply.size
         cdef int cell
-        if not with_balances and not self._is_ordinary():
+        cdef bytes status = self._status()
+        if not with_balances and (status is None or not self._is_ordinary()):
             return False
         cdef list form = self._dated_form if self._cells[<int>VALUE_DATE] else self._transfer_form
         for part in self._balance_form if with_balances else form:
@@ -223,6 +240,8 @@ cdef class Pager:
                 self._put_name(names[0], self._cells[cell])
             elif cell == self._file.columns + 4:
                 self._put_name(names[1], self._cells[DEBIT])
+            elif cell == self._file.columns + 5:
+                self._reply.put(status, len(status))
             elif cell == VALUE_DATE:
                 self._file.check(0 <= self._cells[cell] <= 0xFFFF)
                 day = <bytes?>self._encoded_date(self._cells[cell])

@@ -104,6 +104,7 @@ def test_a_reply_has_the_bytes_that_python_makes_of_the_same_rows(books):
 
     for field in ("target_id", "metadata", "value_date", "reference", "by", "transfer_id"):
         assert any(getattr(one, field, None) for one in encoded), field
+    assert {getattr(one, "pending_status", "") for one in encoded} == {"", "posted", "voided", "expired"}
 
 
 def test_pages_that_the_kernel_lacks_are_read_by_jobs_only(books, monkeypatch):
@@ -152,6 +153,7 @@ def garbled(dice, file):
     return lookup
 
 
+@pytest.mark.long
 def test_no_file_makes_it_read_out_of_bounds():
     """`make sanitize` sees those reads that do not crash."""
     dice, refused = Random(3), 0
