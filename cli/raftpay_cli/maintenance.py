@@ -8,7 +8,6 @@ import click
 
 from raftpay.errors import ConfigError, NotCommitted, StorageError
 from raftpay.operations import PAUSE_REASON_LENGTH_MAX, PAUSE_S_MAX
-from raftpay.recovery.arming import pause_promotion
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
@@ -65,12 +64,16 @@ def _tell_target(settings: Settings, until_ns: int) -> tuple[bool, str]:
         say("Without --config the backup target is not told: a standby learns of this only through the log.")
         return False, ""
     config = settings.cluster()
+    if config.backup is None and config.standby is None:
+        return False, ""
+    from raftpay.recovery.arming import pause_promotion  # noqa: PLC0415 - needs the server's packages
+
     try:
         if warning := pause_promotion(config, until_ns):
             say(warning)
     except (StorageError, ConfigError) as error:
         return False, str(error)
-    return bool(config.backup or config.standby), ""
+    return True, ""
 
 
 def _tell_cluster(settings: Settings, seconds: int, reason: str, *, in_target: bool) -> bool:

@@ -4,6 +4,7 @@ import os
 import shutil
 import time
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -13,13 +14,15 @@ from rich.text import Text
 from raftpay.client import MemberInfo, MemberList
 from raftpay.errors import ConfigError, NotCommitted, Rejected
 from raftpay.ops.check import ANSWER_TIMEOUT_S
-from raftpay.ops.new_host import NewHost, Successor
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
-from raftpay_cli.init import named_hosts
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, say, table, word
 from raftpay_cli.settings import Settings
+
+# Only `replace` needs the server's packages.
+if TYPE_CHECKING:
+    from raftpay.ops.new_host import NewHost, Successor
 
 _PORT = click.IntRange(1, 65_535)
 
@@ -84,6 +87,9 @@ def replace(settings: Settings, *, old: str, new: str | None, zone: str | None, 
     raftpay member replace n2 --with n4=host4
     raftpay node run --config n4/cluster.toml --name n4    # on host4
     """
+    from raftpay.ops.new_host import Successor  # noqa: PLC0415
+    from raftpay_cli.init import named_hosts  # noqa: PLC0415
+
     ports, successor = tuple(given[f"{kind}_port"] for kind in ("peer", "client", "metrics")), None
     if new is not None:
         successor = Successor(*named_hosts({"--with": (new,)}).popitem(), zone, ports)
@@ -105,7 +111,9 @@ def replace(settings: Settings, *, old: str, new: str | None, zone: str | None, 
     return ExitCode.OK
 
 
-def _make_host(settings: Settings, old: str, successor: Successor | None) -> NewHost:
+def _make_host(settings: Settings, old: str, successor: "Successor | None") -> "NewHost":
+    from raftpay.ops.new_host import NewHost  # noqa: PLC0415
+
     config, view = settings.cluster(), settings.view(timeout_s=ANSWER_TIMEOUT_S)
     deadline_s = time.monotonic() + settings.deadline_s
     while view.leader is None or view.members is None:

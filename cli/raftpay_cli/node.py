@@ -65,7 +65,7 @@ def run(
 @click.option("--name", required=True, metavar="NAME", help="Which node of the cluster.toml to ask, such as n1.")
 @pass_settings
 def ready(settings: Settings, name: str) -> int:
-    """Wait until a node is ready: it votes, has caught up with the leader, and the leader takes payments.
+    """Wait until a node is ready: it votes or is a spare, has caught up with the leader, and the leader takes payments.
 
     A read-only ledger, such as a standby's, need not take payments. Exits with 0 once the node is ready, or with 3
     after --deadline, saying what is missing. Before you stop a node, wait until the others are ready. Never restart a

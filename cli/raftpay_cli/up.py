@@ -19,6 +19,7 @@ from raftpay.errors import LocalClusterError
 from raftpay.local.cluster import CONFIG_NAME, LocalCluster, create_owned
 from raftpay.local.control import Order, send
 from raftpay.local.supervisor import Ending, Supervisor
+from raftpay.ops.routes import try_status
 from raftpay_cli.command import Command, data_option, lineage_option, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, say, table, word
@@ -130,7 +131,7 @@ def _check_not_running(directory: Path) -> None:
 
 
 def _show_ready(settings: Settings, cluster: LocalCluster, leader: str, pids: Mapping[str, int | None]) -> None:
-    status = cluster.probe(leader)
+    status = try_status(cluster.address(leader), cluster.config.certificate)
     spares = [] if status is None else [peer.name for peer in status.peers if peer.is_spare]
     nodes: list[dict[str, Any]] = [  # Any: whatever JSON can represent
         {

@@ -44,7 +44,7 @@ def not_admitted(status: NodeStatus) -> str:
 def maintenance(status: NodeStatus) -> str:
     if not status.leads or (pause := status.pause) is None:
         return ""
-    told = f"{pause.by or 'An operator'} has paused them until {utc_text(pause.until_ns)} UTC"
+    told = f"They are paused until {utc_text(pause.until_ns)} UTC, by {pause.by}"
     return f"{told}: {pause.reason}" if pause.reason else told
 
 

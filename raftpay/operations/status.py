@@ -23,7 +23,7 @@ class PeerInfo(Struct, frozen=True):
 
 
 class PauseInfo(Struct, frozen=True):
-    """A pause of automatic steps, for maintenance. until_ns: by the cluster's clock. by: "" without TLS."""
+    """A pause of automatic steps, for maintenance. until_ns: by the cluster's clock. by: who asked for it."""
 
     until_ns: int
     left_s: float

@@ -123,6 +123,8 @@ def first_members(config: ClusterConfig) -> dict[str, Member]:
             node.client,
             is_voter=not node.spare,
             is_spare=node.spare,
+            # A node that rejoins keeps its own file, which may lack this one.
+            zone=node.zone if config.spares else "",
             incarnation=draw_incarnation(),
             command_version=COMMAND_VERSION,
         )

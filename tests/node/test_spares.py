@@ -1,16 +1,26 @@
 """Spares in clusters of real nodes. tests/raft/test_spare_rules.py has the conditions one by one."""
 
+import asyncio
+import json
 import shutil
+import time
+from dataclasses import replace
 
 import pytest
 
 from raftpay import Account, AsyncClient, Transfer
 from raftpay.config import parse, render_local
 from raftpay.ledger import ACTS, AccountQuery
+from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.raft.members import voters
+from raftpay.recovery.backups import Backups
+from raftpay.recovery.restoring import restore
+from raftpay.recovery.stores.store import FolderStore
 from raftpay.replica.automatic import steps_of
+from raftpay_cli.root import run
 from tests.node.cluster import Cluster, backup_to, run_scenario, until
+from tests.node.test_epochs import running
 
 pytestmark = pytest.mark.long
 
@@ -57,6 +67,63 @@ def test_two_of_three_voters_are_destroyed_in_turn_and_nothing_is_lost(tmp_path)
                 # It returns with an empty disk, and is the next spare.
                 await cluster.start("n1")
                 await until(lambda: voters(spare.raft.members) == ["n1", "n3", "n4"])
+        finally:
+            await cluster.close()
+
+    run_scenario(scenario)
+
+
+def test_a_standby_replaces_a_voter_after_the_pause_and_logs_it_once_promoted(run_cluster, tmp_path, capsys):
+    (target := tmp_path / "backup").mkdir()
+    config = with_spare(tmp_path / "standby", f'{backup_to(target)}[standby]\nsource = "{target.as_uri()}"\n')
+
+    async def command(cluster, *words):
+        given = [f"--address={address}" for address in cluster.config.client_addresses]
+        await asyncio.to_thread(run, [*given, "--json", *words])
+        return json.loads(capsys.readouterr().out)
+
+    async def scenario():
+        async with run_cluster(backup_to(target)) as first:
+            assert (await command(first, "maintenance", "--for", "1h"))["in_cluster"]
+            backups, index = Backups(FolderStore(target)), (await first.leader()).raft.applied_index
+            await until(lambda: backups.states() and backups.history("test").end >= index)
+            restore(backups, backups.history("test").recipe(index), config, time.time_ns(), sizes=WindowSizes())
+            async with running(Cluster(config, is_founded=True)) as standby:
+                await destroy(standby, "n1")
+                await until(lambda: any("maintenance" in node.raft.spares.outlook for node in standby.nodes.values()))
+                await command(first, "maintenance", "--end")
+                spare = standby.nodes["n4"]
+                await until(lambda: voters(spare.raft.configurations[0]) == ["n2", "n3", "n4"])
+
+                told = await command(standby, "--deadline=1", "doctor", "--history")
+                assert [one["step"] for one in told["automatic"]] == ["promote_spare n4", "demote n1"]
+                assert "spare_unusable" in [one["condition"] for one in told["findings"]]
+                assert steps_of(spare.replica.ledger) == []
+
+                async with AsyncClient(config.client_addresses, deadline_s=30) as client:
+                    await client.take_over()
+                await until(lambda: len(steps_of(spare.replica.ledger)) == 2)
+
+    run_scenario(scenario)
+
+
+def test_a_spare_that_cannot_reach_the_backup_target_is_reported_and_gets_no_vote(tmp_path):
+    (tmp_path / "backup").mkdir()
+    cluster = Cluster(config := with_spare(tmp_path, backup_to(tmp_path / "backup")))
+
+    async def scenario():
+        try:
+            await cluster.start("n1", "n2", "n3")
+            cluster.config = replace(config, backup=replace(config.backup, target=(tmp_path / "mount").as_uri()))
+            await cluster.start("n4")
+            await cluster.leader()
+            await destroy(cluster, "n1")
+            spares = [node.raft.spares for node in cluster.nodes.values()]
+            await until(lambda: "n4 has not seen the backup target" in [one.problem for one in spares])
+            await until(lambda: any(one.outlook.endswith("has not seen the backup target") for one in spares))
+
+            (tmp_path / "mount").symlink_to(tmp_path / "backup")
+            await until(lambda: cluster.nodes["n4"].raft.is_voter)
         finally:
             await cluster.close()
 

@@ -45,6 +45,8 @@ SCRIPT = """
     bench compare | bench.json bench.json
     member list |
     member lead | n2
+    member replace | n3
+    maintenance | --end
     backup now | --to TARGET
     backup list | --from TARGET
     backup status | --from TARGET

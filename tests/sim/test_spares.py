@@ -2,6 +2,7 @@
 
 from contextlib import contextmanager
 from itertools import count, islice
+from unittest.mock import patch
 
 import pytest
 
@@ -28,12 +29,13 @@ def test_a_cluster_with_a_spare_keeps_its_promises_under_all_faults(seed):
 @contextmanager
 def running(zones=""):
     layout = Layout(("n4",), 1.0, dict(zip(["n1", "n2", "n3", "n4"], zones, strict=False)))
-    with taken_out([Returns(spares.draw, layout)]):
+    with patch.object(spares, "draw", return_value=layout):
         run = Simulation(Plan(1, requests=10, kinds=(), spares=True), links={})
     try:
         with clock_replaced(run.schedule.engine_clock), undisturbed():
             run.begin()
             run._wait(1.5)
+            assert run.members[3].life.raft.is_spare
             yield run
     finally:
         run.close()
