@@ -161,7 +161,8 @@ def test_a_transaction_is_all_or_none_and_can_be_reversed(web, accounts):
     assert (unmet["code"], unmet["field"]) == ("condition_not_met", "conditions[0]")
     assert (undone.status, undone["reverses"], undone["balances"][ann]["balance"]) == (201, "sale", "0")
     assert web("PUT", "/v1/transactions/sale", {"legs": legs, "metadata": {"order": "8"}}).json == made
-    assert web.get("/v1/transactions/sale") == made
+    refunded = [leg | {"refunded": leg["amount"]} for leg in made["legs"]]
+    assert web.get("/v1/transactions/sale") == made | {"legs": refunded}
 
 
 def test_a_batch_has_a_result_for_each_item(web, accounts):
