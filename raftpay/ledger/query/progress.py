@@ -53,7 +53,8 @@ class Progress:
             if row.flags & PENDING:
                 holds.append(row)
             elif not row.flags & VOID:
-                records[row.id] = replace(records[row.id], refunded=transfers.reversed_amounts.in_memory(row.row))
+                if refunded := transfers.reversed_amounts.in_memory(row.row):
+                    records[row.id] = replace(records[row.id], refunded=refunded)
                 if row.row < end:
                     old[row.row] = row.id
         if holds:

@@ -50,7 +50,7 @@ from raftpay.ledger.successors import hold_id, is_successor
 from raftpay.ledger.tables.books import Books
 from raftpay.ledger.tables.pendings import STATUS_NAMES
 from raftpay.ledger.tables.totals import trial_balance
-from raftpay.ledger.transfers import NOTE, PENDING
+from raftpay.ledger.transfers import NOTE, PENDING, VOID
 from raftpay.ledger.types import TIME_MAX
 
 # How many rows a page may scan, matching or not, and how many transfers it may return: a few milliseconds each.
@@ -174,7 +174,7 @@ class Queries:
 
         def take(row: Movement) -> None:
             # A transaction's id finds its note.
-            if row.flags != NOTE and (record := keep(self.record_of(row, ""))):
+            if row.flags != NOTE and (record := keep(self._looked_up(row))):
                 found[row.id] = record
                 rows.append(replace(row, metadata="") if row.metadata else row)
 
@@ -215,7 +215,7 @@ class Queries:
         for first, last in spans:
             yield
             *legs, note = yield from self._all.balanced_rows(first, last + 1)
-            records = {leg.movement.id: self.record_of(leg.movement, "") for leg in legs}
+            records = {leg.movement.id: self._looked_up(leg.movement) for leg in legs}
             sent = [leg.movement for leg in legs if not is_successor(leg.movement.flags)]
             yield from self._progress.complete(sent, records)
             if record := transaction_of(note.movement, legs, [*records.values()], prefix):
@@ -434,7 +434,11 @@ class Queries:
         statuses = iter((yield from self._all.statuses(holds)) if holds else ())
         return [self.record_of(row, STATUS_NAMES[next(statuses)] if row.flags & PENDING else "") for row in rows]
 
-    def record_of(self, movement: Movement, status: PendingStatus) -> TransferRecord:
+    def _looked_up(self, row: Movement) -> TransferRecord:
+        """For Progress.complete. Most transfers are never refunded, and their records are then final."""
+        return self.record_of(row, "", None if row.flags & (PENDING | VOID) else 0)
+
+    def record_of(self, movement: Movement, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
         accounts = self._books.accounts
         return SentRecord(
             id=movement.id,
@@ -454,6 +458,7 @@ class Queries:
             transaction_id=movement.transaction_id,
             value_date=date_of(movement.value_date) if movement.value_date else None,
             hold_total=movement.hold_total,
+            refunded=refunded,
         )
 
 
