@@ -33,7 +33,9 @@ SEND_AGAIN: Final = "No attempt of this client took effect. It is safe to send i
 ASK_AGAIN: Final = "A query changes nothing: it is safe to try again"
 # A node speaks only of the attempt that it refused.
 _NOTHING_WRITTEN: Final = re.compile(r"([Nn])othing was (written|changed)")
-_UNKNOWN_FIELD: Final = re.compile(r"^\S+: (object contains unknown field|expected array of at most length)")
+_UNKNOWN_FIELD: Final = re.compile(
+    r"^\S+: (object contains unknown field|expected array of at most length|invalid enum value)"
+)
 # A new leader is elected within some 300 ms: the search must not add much to that.
 SEARCH_PAUSE_S: Final = 0.01
 SEARCH_PAUSE_S_MAX: Final = 0.1
