@@ -207,7 +207,8 @@ class Vault:
     def check_missing(self, whole: Ledger, restored: Ledger) -> None:
         """whole: with everything that was ever committed."""
         query = TransferQuery(limit=QUERY_LIMIT_MAX)
-        ids = [record.id for records in pages(whole.query_transfers, query) for record in records]
+        # The successor of a hold comes back with the request that made it.
+        ids = [one.id for records in pages(whole.query_transfers, query) for one in records if not one.is_successor]
         kept = {record.id for records in pages(restored.query_transfers, query) for record in records}
         found = compare_transfers(whole, restored, certain_until=whole.time, now_ns=whole.time)
         reported = [finding.record.id for finding in found if finding.now is None]
