@@ -211,8 +211,8 @@ def test_a_cluster_with_tls_asks_for_a_token_and_has_no_buttons(page, secure_clu
     certificate = secure_cluster.config.certificate
     with Client(secure_cluster.addresses, certificate=certificate) as admin:
         token = admin.add_access("watcher", Role.MONITOR)
-        with in_thread(Options(secure_cluster.addresses, server.nodes_ca_of(certificate))) as web:
-            page.get(web.url)
+        with in_thread(Options(secure_cluster.addresses, server.nodes_ca_of(certificate), prefix="/ledger")) as web:
+            page.get(f"{web.url}/ledger")
             page.one("#sign-in input").send_keys("watcher.wrong", Keys.ENTER)
             page.wait_for_text("#sign-in-error", "refused")
             press(page, token, Keys.ENTER)
@@ -221,6 +221,8 @@ def test_a_cluster_with_tls_asks_for_a_token_and_has_no_buttons(page, secure_clu
             page.wait_for_text("#totals", "Your token may not see")
             assert page.texts("#tester:not([hidden]), .orders:not([hidden])") == []
             assert page.execute_script("return [document.cookie, localStorage.length]") == ["", 0]
+            fetched = page.execute_script("return performance.getEntriesByType('resource').map(one => one.name)")
+            assert {url.split("/")[3] for url in fetched} == {"ledger"}
 
             admin.remove_access("watcher")
             page.wait_for_text("#sign-in-error", "refused")
