@@ -8,6 +8,7 @@ among the rows read before it; metadata with an escaped character; a value in a 
 cimport cython
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_Resize
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.list cimport PyList_GET_ITEM
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from libc.stdint cimport INT64_MAX, uint8_t, uint32_t
 from libc.string cimport memcpy
@@ -17,6 +18,7 @@ ctypedef unsigned long long uint64
 
 cdef extern from *:
     const uint32_t RAFTPAY_SOURCE
+    void prefetch "__builtin_prefetch" (const void *place) noexcept
 
 # The columns of ledger/row.py, whose order never changes.
 cdef enum:
@@ -97,7 +99,7 @@ cdef class Pager:
                     continue
                 if (is_timed or cells[TIMESTAMP] < 0) and not query.time_from <= cells[TIMESTAMP] <= query.time_to:
                     continue
-                if names is None or not self._try_encode(names, with_balances):
+                if names is None or not self._try_encode(account, names, with_balances):
                     self._flushed(rows).append(self._row())
         return self._AccountRows(self._flushed(rows), looked_at, None)
 
@@ -223,13 +225,19 @@ cdef class Pager:
                 return self._encoded_status(self._ended_by[at])
         return None
 
-    cdef bint _try_encode(self, tuple names, bint with_balances) except -1:
+    cdef bint _try_encode(self, int64 account, tuple names, bint with_balances) except -1:
         """The cells of a form are numbered as in archive.paging._CELLS."""
         cdef Py_ssize_t start = self._reply.size
         cdef int cell
         cdef bytes status = self._status()
         if not with_balances and (status is None or not self._is_ordinary()):
             return False
+        # The other account's id is seldom in the processor's cache. It arrives while the row's id is read.
+        cdef int64 other = self._cells[DEBIT] ^ self._cells[CREDIT] ^ account
+        cdef list ids = names[0]
+        if 0 <= other < len(ids):
+            prefetch(<char *>PyList_GET_ITEM(ids, other))
+            prefetch(<char *>PyList_GET_ITEM(ids, other) + 56)
         cdef list form = self._dated_form if self._cells[<int>VALUE_DATE] else self._transfer_form
         for part in self._balance_form if with_balances else form:
             if type(part) is bytes:
@@ -237,9 +245,9 @@ cdef class Pager:
                 continue
             cell = part
             if cell == DEBIT or cell == CREDIT:
-                self._put_name(names[0], self._cells[cell])
+                self._put_name(ids, self._cells[cell])
             elif cell == self._file.columns + 4:
-                self._put_name(names[1], self._cells[DEBIT])
+                self._put_name(names[1], account)
             elif cell == self._file.columns + 5:
                 self._reply.put(status, len(status))
             elif cell == VALUE_DATE:

@@ -11,6 +11,7 @@ from raftpay.ledger.tables.books import Books
 from raftpay.ledger.transfers import EXPIRY, NOTE, Block, balance_change
 
 _NOT_ASKED_FOR: Balances = (0, 0, 0, 0)
+_NO_ROWS: Final = AccountRows((), 0, None)
 # Balances in the middle of an account's history are slow to find. So those at the end of a read are kept for the next:
 # for so many readers, of so many accounts, and for a read that begins within so many rows.
 _WALKS_MAX: Final = 4
@@ -105,6 +106,8 @@ class RecentHistory:
 
     def account_rows(self, account: int, query: RowQuery, *, looked_at_max: int) -> AccountRows:
         rows = self._books.histories.rows[account]
+        if not rows or rows[-1] < query.first:
+            return _NO_ROWS
         live = self._books.histories.first_live(account)
         span = range(bisect_left(rows, query.first, live), bisect_left(rows, query.last, live))
         walk = span[::-1] if query.newest_first else span
