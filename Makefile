@@ -16,7 +16,7 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill drill-system dashboard-picture test test-long test-all check bench bench-costs bench-history doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
+.PHONY: demo drill drill-system dashboard-picture test test-long test-all check bench bench-costs bench-history bench-reads doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
@@ -84,6 +84,10 @@ bench-costs: .venv
 bench-history: .venv
 	$(BIN)/python -m bench.history
 
+# A wallet's queries after 1 and 10 million transfers. BEFORE=PYTHON compares with the release of that Python.
+bench-reads: .venv
+	$(BIN)/python -m bench.reads $(if $(BEFORE),--before $(BEFORE))
+
 # The doctor's data, model and table again, as root. Runs in bench-out/doctor are kept: delete them to record new ones.
 doctor: .venv
 	$(INSTALL) 'scikit-learn>=1.6,<2'
@@ -115,7 +119,7 @@ sanitize: .venv .venv/test
 	cd .venv-sanitize && CFLAGS="-g -O1 -UNDEBUG -fsanitize=address,undefined -fno-sanitize-recover=all -DRAFTPAY_HASH_MASK=0xFFFFF" ../$(BIN)/python hatch_build.py
 	cd .venv-sanitize && export LD_PRELOAD="$$(gcc -print-file-name=libasan.so) $$(gcc -print-file-name=libubsan.so)" \
 		ASAN_OPTIONS=detect_leaks=0 PYTHONMALLOC=malloc && \
-		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q tests/ledger
+		../$(BIN)/python -m tests.ledger.both_ways --for $(SANITIZE_SECONDS) && ../$(BIN)/python -m pytest -q tests/archive/test_paging.py tests/archive/test_by_account.py tests/archive/test_history.py tests/ledger
 
 # Fresh stories of a payer who follows what `raftpay pay` tells him.
 judge: .venv .venv/test

@@ -5,11 +5,12 @@ import threading
 
 import pytest
 
+from raftpay.archive.index.accounts import AccountRuns
 from raftpay.archive.index.index import Index
 from raftpay.archive.index.reading import Reading
 from raftpay.ledger import CreateTransferResult, Transfer
 from tests.node.cluster import run_scenario, until
-from tests.node.test_scrubbing import IDLE, RunCluster, begin, bytes_of, flip, mended
+from tests.node.test_scrubbing import BUSY, IDLE, RunCluster, begin, bytes_of, flip, mended
 from tests.node.test_sealing import pay, results_of, sealed
 
 SETTINGS = IDLE + "[history]\ncache_bytes_max = 4096\n"
@@ -93,5 +94,30 @@ def test_a_search_reads_sealed_rows_while_it_waits_for_a_majority_and_still_sees
 
             assert [one["id"] for one in (await client.result(search))["items"]] == ["old", "new"]
             assert not found
+
+    run_scenario(scenario)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("finder", ["query", "scrub"])
+def test_a_node_builds_its_index_by_account_and_repairs_it(run_cluster, monkeypatch, finder):
+    monkeypatch.setattr(AccountRuns, "width", 2)
+
+    async def scenario() -> None:
+        async with run_cluster(BUSY if finder == "scrub" else SETTINGS, start=False) as cluster:
+            client = await begin(cluster)
+            node = await cluster.leader()
+            index = node.replica.archive.by_account
+            await until(lambda: len(node.replica.ledger.cuts) == 1 and not node.replica.sealing._is_tending)
+            run = index.runs[0]
+            before = bytes_of(node, run.name)
+            flip(node, run.name, 4096 * run.layout.levels[-1][0])
+
+            if finder == "query":
+                page = await client.call("account_transfers", {"account_id": "alice", "limit": 3})
+                assert [one["id"] for one in page["items"]] == ["t0", "t1", "t2"]
+
+            await mended(node)
+            assert bytes_of(node, run.name) == before
 
     run_scenario(scenario)
