@@ -258,7 +258,8 @@ def watched(history: History, begin: Begin, state: State) -> Begin:
         if isinstance(request, CheckedRequest):
             _, events = _names_of(request.encoded)
             call = _Write(call, history, history.attempt(*(event.id for event in events)))
-        elif operation.is_about_books:
+        # How a sum is split depends on what is paid meanwhile. accountant.py checks the whole.
+        elif operation.is_about_books and operation is not Operations.balances:
             call = _Ask(call, history, history.question(operation, request), state)
         begin(call, operation, lambda: request)
 

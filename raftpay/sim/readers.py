@@ -82,7 +82,7 @@ class Reader:
     def check(self, ledger: Ledger) -> None:
         """ledger: with everything that was committed. Only expiries can have come since the reader stopped."""
         first = lineage_of(self._losses[0].rewind_to if self._losses else self._mirror.cursor)
-        logged, count = list(_all_of(ledger, Lineages(first, tuple(self._losses)))), len(self._seen)
+        logged, count = list(all_changes(ledger, Lineages(first, tuple(self._losses)))), len(self._seen)
         for undone in self._undone:
             for now in logged[undone.sequence - 1 : undone.sequence]:
                 if now.cursor == undone.cursor or replace(now, cursor=undone.cursor) == undone:
@@ -97,7 +97,7 @@ class Reader:
             raise self._trace.violated(_NAME, str(error)) from error
 
 
-def _all_of(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
+def all_changes(ledger: Ledger, lineages: Lineages) -> Iterator[Change]:
     after, is_end = "start", False
     while not is_end:
         at = try_position(after) or ledger.changes.start

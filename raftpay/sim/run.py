@@ -167,6 +167,7 @@ class Simulation:
         self.workload.add_applications(run.seed, sockets, self.trace)
         if run.may_use_cards:
             self.workload.add_cards(run.seed)
+            self.workload.add_accountant(run.seed, sockets, self.trace)
         self._fault_rng = random.Random(rng.getrandbits(64))
         self._draw_faults(FIRST_FAULT_S + (wires.CALM_S if drawn else 0.0))
 
@@ -338,8 +339,8 @@ class Simulation:
         self.workload.told.check(ledger, lost)
         if self.workload.cards is not None:
             self.workload.cards.check(ledger, self.trace)
-        if self.workload.reader is not None:
-            self.workload.reader.check(ledger)
+        for program in filter(None, (self.workload.reader, self.workload.accountant)):
+            program.check(ledger)
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Final
 
 from raftpay.ledger.types import Account, AccountFlag, Transfer, TransferFlag
+from raftpay.sim.accountant import Accountant
 from raftpay.sim.acts import Acts
 from raftpay.sim.applications import Applications
 from raftpay.sim.cards import Cards
@@ -76,6 +77,7 @@ class Workload:
         self._acts = acts
         self._applications: Applications | None = None
         self.reader: Reader | None = None
+        self.accountant: Accountant | None = None
         self.cards: Cards | None = None
         self._programs = [
             Program(
@@ -123,6 +125,13 @@ class Workload:
         drawn = Cards(seed)
         self.cards = drawn if drawn.are_used else None
 
+    def add_accountant(self, seed: int, sockets: Sockets, trace: Trace) -> None:
+        """In the runs with cards."""
+        if self.cards is not None:
+            dice, nodes = random.Random(f"accountant {seed}"), self._programs[0].nodes
+            self._programs.append(Program("127.0.0.2:19", nodes, dice, sockets=sockets, told=self.told, trace=trace))
+            self.accountant = Accountant(self._programs[-1], trace)
+
     def start(self) -> None:
         first, *others = self._payers
 
@@ -134,16 +143,17 @@ class Workload:
         first.program.begin(open_and_live)
         for payer in others:
             self.schedule.after(self.rng.uniform(0.3, 1.0), payer.program.begin, payer.live)
-        if self.reader is not None:
-            self.reader.program.begin(self.reader.live)
+        for one in filter(None, (self.reader, self.accountant)):
+            one.program.begin(one.live)
         rng = self._restarts
         for _ in range(rng.choice(RESTARTS)):
             self.schedule.after(rng.uniform(1.0, self._spread_s), self._restart, rng.choice(self._programs))
 
     def _restart(self, program: Program) -> None:
         program.restart()
-        if self.reader is not None and self.reader.program is program:
-            program.begin(self.reader.live)
+        for one in filter(None, (self.reader, self.accountant)):
+            if one.program is program:
+                program.begin(one.live)
         for payer in self._payers:
             if payer.program is program:
                 program.begin(payer.live)

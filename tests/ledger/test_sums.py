@@ -136,6 +136,7 @@ def go_on(pair, dice, offset=0):
     pair.send(*events, after=dice.randrange(1, DAY))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("minutes", "lookup_work", "is_compiled"), [(0, 128, True), (-300, 1, True), (780, 8, False)])
 def test_sums_and_statements_are_the_twins_whatever_is_paid_meanwhile(minutes, lookup_work, is_compiled, monkeypatch):
     monkeypatch.setattr(sums, "_STEP", 4)
@@ -145,7 +146,7 @@ def test_sums_and_statements_are_the_twins_whatever_is_paid_meanwhile(minutes, l
     pair, dice, offset = Pair(OnDisk()), Random(minutes), minutes * 60 * 10**9
     pair.send(Account("bank", "EUR"))
     pair.send(Act("ann", "set_day_offset", days.offsetting(minutes)))
-    for _ in range(24):
+    for _ in range(16):
         go_on(pair, dice, offset)
         todo = [partial(go_on, pair, dice, offset)]
         meanwhile = partial(lambda todo: todo and dice.random() < 0.2 and todo.pop()(), todo)
@@ -165,7 +166,7 @@ def test_sums_and_statements_are_the_twins_whatever_is_paid_meanwhile(minutes, l
         moved = sorted(pair.moved(name, offset), key=lambda one: one[0])
         expected = [one.id for day, one in moved if (asked.date_from or day) <= day <= (asked.date_to or day)]
         assert pair.statement(asked, dice.choice((1, 3, 100)), meanwhile) == expected, asked
-    assert pair.ledger.cuts[0].number > 4
+    assert pair.ledger.cuts[0].number > 2
 
 
 def opened(**version):

@@ -1,0 +1,23 @@
+"""Sums that are taken during payments and leader kills are exact, and the simulator would notice if they were not."""
+
+from itertools import count
+
+import pytest
+
+from raftpay.ledger.query import sums
+from raftpay.ledger.tables.totals import Sums
+from raftpay.sim.cards import Cards
+from raftpay.sim.run import Plan, simulate
+
+PLAN = Plan(next(seed for seed in count() if Cards(seed).are_used), requests=150, kinds=("kill", "transfer"))
+
+
+@pytest.mark.long
+def test_sums_are_exact_only_because_later_payments_are_subtracted(monkeypatch):
+    outcome = simulate(PLAN)
+    assert outcome.violation == "", outcome.what
+    assert any((fault.kind, fault.whom) == ("kill", "leader") for fault in outcome.faults)
+
+    monkeypatch.setattr(sums, "new_sums", Sums)
+    monkeypatch.setattr(Sums, "subtract", lambda *_: None)
+    assert simulate(PLAN).violation == "sums are exact"
