@@ -76,7 +76,7 @@ def add(settings: Settings, *, name: str, peer: str, client_address: str, spare:
 @click.option("--client-port", type=_PORT, help="[default: that of OLD]")
 @click.option("--metrics-port", type=click.IntRange(0, 65_535), help="0 for none.  [default: that of OLD]")
 @pass_settings
-def replace(settings: Settings, *, old: str, new: str | None, zone: str | None, **given: int | None) -> int:
+def replace(settings: Settings, /, *, old: str, new: str | None, zone: str | None, **given: int | None) -> int:
     """Replace the machine of the node OLD, alive or dead, by a new one.
 
     Run it in the folder that `raftpay init` made. It makes a folder with all that the new host needs, secret keys

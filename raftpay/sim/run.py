@@ -28,7 +28,7 @@ from raftpay.sim.loop import Schedule
 from raftpay.sim.network import Network
 from raftpay.sim.node import World, leader_of
 from raftpay.sim.plan import Fault, plan
-from raftpay.sim.settings import Settings, client_address, first_number
+from raftpay.sim.settings import Layout, Settings, client_address, first_number
 from raftpay.sim.sockets import Sockets
 from raftpay.sim.standby import Standby
 from raftpay.sim.story import Story
@@ -121,7 +121,7 @@ class Simulation:
         rng = random.Random(run.seed)
         self.schedule = Schedule()
         self.trace = Trace(lambda: self.schedule.now_s, on_line)
-        layout = spares.draw(run.seed, run.nodes) if run.spares else spares.Layout()
+        layout = spares.draw(run.seed, run.nodes) if run.spares else Layout()
         names = [*(f"n{number}" for number in range(1, run.nodes + 1)), *layout.spares]
         drawn = wires.draw(run.seed, [*names, f"n{len(names) + 1}"]) if links is None else links
         self.network = Network(self.schedule, random.Random(rng.getrandbits(64)), self.trace, drawn)
