@@ -33,7 +33,7 @@ class FullDisks:
         self._look_due_s = 0.0
 
     def tick(self) -> None:
-        if self._journal.is_full and now() >= self._look_due_s:
+        if now() >= self._look_due_s:
             self._look_due_s = now() + _LOOK_EVERY_S
             self._journal.look_for_room()
 

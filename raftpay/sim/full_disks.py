@@ -24,6 +24,8 @@ from raftpay.storage.sim_disk import PLENTY_BYTES
 # Of the runs with the fault "full".
 SHARE: Final = 0.1
 LASTS_S_MAX: Final = 90.0
+# Nodes refill the reserves that earlier faults have used.
+_CALM_S: Final = 0.3
 _PATIENCE_S: Final = 15.0
 _NEIGHBOUR_EVERY_S: Final = 0.2
 
@@ -44,7 +46,7 @@ class AllDisksFull:
         self.program = program_for(cluster.world, "127.0.0.9:1", [one.name for one in self._members], self._rng)
         self.program.begin(self._run)
         for member in self._members:
-            self._schedule.after(self._rng.choice([0.0, self._rng.random()]), self._fill, member)
+            self._schedule.after(_CALM_S + self._rng.choice([0.0, self._rng.random()]), self._fill, member)
 
     def _fill(self, member: SimNode) -> None:
         member.disk.capacity_bytes = PLENTY_BYTES

@@ -132,7 +132,7 @@ class Journal:
         return self._room.is_full
 
     def look_for_room(self) -> None:
-        """Clear `is_full` if there is room again."""
+        """If there is room again, refill the reserve and clear `is_full`."""
         if self._failure is None:
             self._room.look(segment_name(self._active.number + 1), self._next_size())
 

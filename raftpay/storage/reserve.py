@@ -36,9 +36,5 @@ def reserved_bytes(disk: Disk) -> int:
 
 def release(disk: Disk, size_bytes: int) -> None:
     """Free so much of an existing reserve, or all that is left."""
-    left = reserved_bytes(disk) - size_bytes
-    if left <= 0:
-        disk.remove(RESERVE_NAME)
-        return
     with closing(disk.open(RESERVE_NAME)) as file:
-        file.truncate(left)
+        file.truncate(max(0, file.size() - size_bytes))

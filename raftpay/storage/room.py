@@ -34,9 +34,13 @@ class Room:
                 self._preparation = self._disk.prepare(name, size, is_filled=is_filled)
 
     def look(self, name: str, size: int) -> None:
-        """Find out whether a full disk has room again. Only an attempt tells: a quota does not show as free space."""
-        with suppress(DiskFullError):
-            _, self._preparation = self._ordinary(name, size)
+        """Refill the reserve, and find out whether a full disk has room again. Errors are left to the next append."""
+        with suppress(StorageError):
+            if self.is_full:
+                # Only an attempt tells: a quota does not show in the free space.
+                _, self._preparation = self._ordinary(name, size)
+            elif self._disk.exists(reserve.RESERVE_NAME):  # If not, the directory may be gone or another one.
+                reserve.try_restore(self._disk, self._reserve_bytes)
 
     def take(self, name: str, size: int, *, size_min: int) -> tuple[DiskFile, Preparation]:
         """The segment's file, all zeros. Raises DiskFullError if the reserve cannot supply size_min either."""

@@ -47,6 +47,20 @@ def test_reads_go_on_after_restarts_while_a_neighbour_takes_every_free_byte(lab:
         assert lab.members[lab.leader()].engine.full_disks.blocking == lab.names
 
 
+def test_what_a_vote_took_of_the_reserve_is_put_back_without_a_write(lab: Lab) -> None:
+    reserve = lab.disks["n2"].open("reserve")
+    whole = reserve.size()
+    fill(lab, "n2")
+    lab.disks["n2"].capacity_bytes -= 1000
+    lab.elect("n1")
+    assert reserve.size() < whole
+
+    lab.disks["n2"].capacity_bytes = PLENTY_BYTES
+    lab.run_s(0.5)
+
+    assert reserve.size() == whole
+
+
 def test_a_leader_with_room_takes_writes_only_while_a_majority_has_some(lab: Lab) -> None:
     disks = lab.elect("n1").full_disks
     fill(lab, "n2", "n3")
