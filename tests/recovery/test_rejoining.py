@@ -118,13 +118,15 @@ def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path
     # The live site stops. An empty node of it does not rejoin either, and recover disarms.
     run(west, "standby arm")
     east.kill_all()
+    run(east, "maintenance --for 1h")
+    assert wait_until(lambda: "paused for maintenance" in run(west, "standby status", None))
     shutil.rmtree(east.config.node("n3").data)
     east.start_node("n3")
     with pytest.raises(Rejected, match="has the live ledger"):
         site._ask("n3", Rejoin("look"))
     east.kill("n3")
-    for node in lab.config.nodes.values():
-        shutil.rmtree(node.data)
+    for name in east.names:
+        shutil.rmtree(lab.directory / name)
     run(lab, f"recover plan {east.config.node('n1').data} --identity {identity} --out {tmp_path}/plan")
     assert "disarmed" in run(lab, f"recover apply {tmp_path}/plan --identity {identity} --ignore-backup")
 

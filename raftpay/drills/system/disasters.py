@@ -42,8 +42,7 @@ def drill_system(kinds: Sequence[str], seed: int, folder: Path, course: Course, 
 
 def _switch_and_back(now: Rehearsal, _: random.Random) -> None:
     sites = now.sites
-    for site in (sites.live, sites.other):
-        site.commands.clear()
+    typed = sites.live.commands = sites.other.commands = []
     for is_back in (False, True):
         sites.other.run("standby switch", "--yes")
         sites.swap()
@@ -53,7 +52,7 @@ def _switch_and_back(now: Rehearsal, _: random.Random) -> None:
         if is_back:
             now.judge()
         sites.rejoin()
-    now.findings.append(few_commands(sites.other.commands + sites.live.commands))
+    now.findings.append(few_commands(typed))
 
 
 def _lose_site(now: Rehearsal, dice: random.Random) -> None:

@@ -32,6 +32,7 @@ def drill_harmless(
     """No event begins after so many minutes, or after the first automatic step."""
     dice, wrong = random.Random(seed), list[str]()
     with built(folder, course, times) as system, system.rehearsal("", dice, _STEP) as now:
+        now.pay()
         events, began_at = _Events(now, times, dice), time.monotonic()
         for kind in _shuffled(dice):
             if wrong or (passed_s := time.monotonic() - began_at) > 60 * minutes:
