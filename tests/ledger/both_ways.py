@@ -42,13 +42,14 @@ from raftpay.ledger import (
     Transfer,
     TransferFlag,
 )
+from raftpay.ledger.days import date_of
 from raftpay.ledger.logged import read_command
 from raftpay.ledger.sealed import SegmentRows
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.storage.files import finish
 from raftpay.storage.overlay import file_in_memory
-from tests.ledger.random_cards import CardMaker
+from tests.ledger.random_cards import DAY, CardMaker
 from tests.ledger.random_commands import (
     BALANCING,
     CLOSING,
@@ -183,7 +184,8 @@ class Run:
         if number % 17 < 3:
             event = replace(event, metadata=(*METADATA[:2], ESCAPED)[number % 17])
         if number % 41 == 0:
-            event = replace(event, value_date=self.maker.day(self.dice))
+            today = date_of(self.ledger.time // DAY)
+            event = replace(event, value_date=today if number % 5 else self.maker.day(self.dice))
         if number % 19 == 0 and event.flags in (0, POST, REVERSAL):
             event = replace(event, flags=event.flags | FORCED)
         if self.dice.random() < 0.02:
@@ -206,12 +208,12 @@ class Run:
         if kind < 0.57 and self.payments:
             named = {"amount": dice.choice((None, 1, event.amount)), "target_id": self.earlier(self.payments).id}
             return replace(event, debit_account="", credit_account="", flags=REVERSAL, **named)
-        if kind < 0.72 and self.holds:
+        if kind < 0.67 and self.holds:
             step = Transfer(
-                event.id, "", "", event.amount // 9, flags=POST | KEEP_REST, target_id=self.earlier(self.holds).id
+                event.id, "", "", event.amount // 20, flags=POST | KEEP_REST, target_id=self.earlier(self.holds).id
             )
             total, timeout_s = dice.choice((None, event.amount, event.amount)), dice.choice((0, 0, 5, 300))
-            return step if kind < 0.65 else replace(step, flags=ADJUST, amount=total, timeout_s=timeout_s)
+            return step if kind < 0.62 else replace(step, flags=ADJUST, amount=total, timeout_s=timeout_s)
         return replace(event, flags=dice.choice((*BALANCING, sum(BALANCING)))) if kind > 0.95 else event
 
     def odd(self, event: Transfer) -> Transfer:
