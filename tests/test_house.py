@@ -83,7 +83,7 @@ OWNED_LIBRARIES = {
     "crc32c": {"storage", "wire", "archive"},
     "duckdb": {"archive", "drills"},  # a drill reads an export as its users do
     "numpy": {"archive"},
-    "aiohttp": {"gateway", "relay"},
+    "aiohttp": {"gateway", "relay", "drills"},  # a bench loads a gateway
     "nats": {"relay"},
 }
 # Nothing that waits, asks the clock or rolls dice may take part in the books.

@@ -27,7 +27,7 @@ class Entrance(Protocol):
 
     async def balance(self, account: str) -> int: ...
 
-    async def history(self, account: str) -> History: ...
+    async def history(self, account: str, count: int) -> History: ...
 
     async def write(self, event: Transfer | Transaction) -> str: ...
 
@@ -41,8 +41,8 @@ class Native:
         assert found is not None, "the bench has opened it"
         return found.credits_posted - found.debits_posted
 
-    async def history(self, account: str) -> History:
-        page = await self._client.account_transfers(AccountQuery(account, limit=LATEST, newest_first=True))
+    async def history(self, account: str, count: int) -> History:
+        page = await self._client.account_transfers(AccountQuery(account, limit=count, newest_first=True))
         return [(one.id, one.amount) for one in page.items]
 
     async def write(self, event: Transfer | Transaction) -> str:
@@ -94,7 +94,7 @@ class Visit:
         return "" if due in (None, self._balance) else "wrong balance"
 
     async def _see_history(self) -> str:
-        due, self._history = self._history, await self._entrance.history(self._customer)
+        due, self._history = self._history, await self._entrance.history(self._customer, LATEST)
         return "" if due in (None, self._history) else "wrong history"
 
     async def _write(self, event: Transfer | Transaction, debit: Transfer) -> str:

@@ -7,7 +7,6 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from raftpay.drills.bench.wallet import LATEST, History
 from raftpay.drills.load import Place
 from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.ledger import Transaction, Transfer
@@ -21,8 +20,8 @@ class Http:
     async def balance(self, account: str) -> int:
         return int((await self._send("GET", f"accounts/{account}"))["balance"])
 
-    async def history(self, account: str) -> History:
-        page = await self._send("GET", f"accounts/{account}/transfers?limit={LATEST}&newest_first=true")
+    async def history(self, account: str, count: int) -> list[tuple[str, int]]:
+        page = await self._send("GET", f"accounts/{account}/transfers?limit={count}&newest_first=true")
         return [(one["id"], int(one["amount"])) for one in page["items"]]
 
     async def write(self, event: Transfer | Transaction) -> str:
