@@ -229,15 +229,19 @@ class _Write(RpcCall):
 class _Ask(RpcCall):
     """A query whose answer is recorded."""
 
-    __slots__ = ("_arrived", "_history", "_question", "_state")
+    __slots__ = ("_arrived", "_history", "_is_altered", "_question", "_state")
 
-    def __init__(self, call: RpcCall, history: History, question: Question, state: State) -> None:
+    def __init__(
+        self, call: RpcCall, history: History, question: Question, state: State, is_altered: Callable[[], bool]
+    ) -> None:
         super().__init__(call.outlet, call.message_id, call.size_bytes)
         self._history, self._question, self._state = history, question, state
-        self._arrived = state()
+        self._arrived, self._is_altered = state(), is_altered
 
     def send(self, response: bytes) -> None:
-        if self._question.outcome == OPEN:
+        # A trial balance is there to show such a balance.
+        is_excused = self._question.operation is Operations.trial_balance and self._is_altered()
+        if self._question.outcome == OPEN and not is_excused:
             time, index, jobs = self._state()
             if jobs > self._arrived[2]:
                 self._question.since = max(self._arrived[0], self._question.floor)
@@ -249,8 +253,8 @@ class _Ask(RpcCall):
         super().refuse(code, message, leader=leader)
 
 
-def watched(history: History, begin: Begin, state: State) -> Begin:
-    """Service.begin, with every request and reply recorded."""
+def watched(history: History, begin: Begin, state: State, is_altered: Callable[[], bool]) -> Begin:
+    """Service.begin, with every request and reply recorded. is_altered: see altered.py."""
 
     def watch(call: Call, operation: Operation[Any, Any], read: Callable[[], Any]) -> None:
         assert isinstance(call, RpcCall)
@@ -260,7 +264,7 @@ def watched(history: History, begin: Begin, state: State) -> Begin:
             call = _Write(call, history, history.attempt(*(event.id for event in events)))
         # How a sum is split depends on what is paid meanwhile. accountant.py checks the whole.
         elif operation.is_about_books and operation is not Operations.balances:
-            call = _Ask(call, history, history.question(operation, request), state)
+            call = _Ask(call, history, history.question(operation, request), state, is_altered)
         begin(call, operation, lambda: request)
 
     return watch

@@ -256,7 +256,8 @@ class SimNode:
         outside = site.way.outside(self._host(life), self.name, site.knock)
         if site.has_own_clocks:
             outside = replace(outside, clock_ns=lambda: max(0, site.way.clock_ns() + self.wall_offset_ns))
-        parts = NodeParts(outside, partial(watched, world.history, state=state))
+        watch = partial(watched, world.history, state=state, is_altered=lambda: self.altered_row is not None)
+        parts = NodeParts(outside, watch)
         return Node(config, self.name, life.replica, parts, ExitStack())
 
     def _is_whole(self) -> None:
