@@ -197,8 +197,8 @@ def load(settings: Settings, file: Path | None, line: str | None) -> int:
     An import of history stops at its first refused line.
 
     \b
+    {"transaction":{"id":"capture-16","posts":"order-16","value_date":"2026-01-31"}}
     {"transaction":{"id":"order-17","legs":[{"debit_account":"ann","credit_account":"shop","amount_minor":950}]}}
-    {"transaction":{"id":"capture-18","posts":"order-18","value_date":"2026-01-31"}}
     """
     if (file is None) == (line is None):
         raise click.UsageError("expected FILE or --line")
