@@ -27,6 +27,7 @@ def sum_part(ledger: Ledger, lineage: int, asked: OfBalances) -> Slices[dict[str
     part = ledger.queries.summing(asked.query, end, (asked.after, asked.until))
     progress = yield from part.run(asked.progress, asked.work_max)
     lines = [(*key, line[0], *map(str, line[1:])) for key, line in part.sums.lines().items()]
+    yield
     position = f"{lineage:x}-{end.row}-{end.account}-{time}"
     return {"lines": lines, "progress": progress, "position": position, "time": time}
 

@@ -226,6 +226,16 @@ def test_the_work_for_an_old_sum_does_not_grow_with_the_rows_since():
     assert (pair.lines(BalancesQuery("c", at=then))[0].balance, pair.parts) == (0, 1)
 
 
+def test_nor_do_the_replies_if_each_account_is_a_group(monkeypatch):
+    monkeypatch.setattr(sums, "_STEP", 4)
+    monkeypatch.setattr(sums, "_LINES_MAX", 4)
+    pair = opened()
+    query = BalancesQuery(depth=9, at=pair.ledger.time)
+    pair.send(*(Transfer(f"t{n}", NAMES[n % 10], NAMES[n % 10 + 1], 1) for n in range(100)))
+
+    assert (pair.lines(query), pair.parts) == (pair.expected(query), 4)
+
+
 def test_an_import_of_the_first_release_that_is_dated_before_an_expiry_counts_at_its_time():
     pair = opened(version=1)
     pair.send(Transfer("h", "bank", "c", 5, flags=F.PENDING, timeout_s=1))

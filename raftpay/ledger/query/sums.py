@@ -27,7 +27,7 @@ _STEP: Final = 2048
 # Looking up an account's balances, or a back-dated row, takes about as long as subtracting so many rows.
 _LOOKUP_WORK: Final = 128
 # A part ends once it has so many lines.
-_LINES_MAX: Final = 4096
+_LINES_MAX: Final = 2048
 _LINKED: Final = int(TransferFlag.LINKED)
 
 
@@ -60,8 +60,11 @@ class Summing:
             raise ValueError("position: expected one from an earlier answer")
         if at.time != self._time:
             raise ValueError("value_date: the offset of the ledger's days has changed during the sum; ask again")
-        at.looks_up = at.looks_up or (yield from self._is_far_behind(at))
+        at.looks_up = at.looks_up or (yield from self._is_far_behind(at, _LOOKUP_WORK))
         yield from self._look_up(at) if at.looks_up else self._add_present(at)
+        if len(self.sums) >= _LINES_MAX:
+            # With so many groups, each subtracted row is lines in a reply, which cost as much as a lookup.
+            at.looks_up = at.looks_up or (yield from self._is_far_behind(at, 1))
         yield from self._add_back_dated(at)
         return at if at.account < self._accounts.stop or at.late else None
 
@@ -97,9 +100,9 @@ class Summing:
             first = sealed_end
         return [*found, *moves_in_memory(transfers, first, end)]
 
-    def _is_far_behind(self, at: SumProgress) -> Slices[bool]:
+    def _is_far_behind(self, at: SumProgress, rows_per_lookup: int) -> Slices[bool]:
         """Whether looking up the accounts that are left is less work than subtracting the rows."""
-        lookups_max = (len(self._books.transfers) - at.row) // _LOOKUP_WORK
+        lookups_max = (len(self._books.transfers) - at.row) // rows_per_lookup
         for first in range(at.account, self._accounts.stop, _STEP):
             if lookups_max <= 0:
                 break
