@@ -339,7 +339,7 @@ class Simulation:
         self.workload.told.check(ledger, lost)
         if self.workload.cards is not None:
             self.workload.cards.check(ledger, self.trace)
-        for program in filter(None, (self.workload.reader, self.workload.accountant)):
+        for program in self.workload.onlookers:
             program.check(ledger)
 
 

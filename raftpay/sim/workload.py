@@ -94,6 +94,11 @@ class Workload:
         self._restarts = random.Random(rng.getrandbits(64))
 
     @property
+    def onlookers(self) -> list[Reader | Accountant]:
+        found: list[Reader | Accountant | None] = [self.reader, self.accountant]
+        return [one for one in found if one]
+
+    @property
     def is_done(self) -> bool:
         return self.busy == 0 and (self.left <= 0 or self.is_closed)
 
@@ -143,7 +148,7 @@ class Workload:
         first.program.begin(open_and_live)
         for payer in others:
             self.schedule.after(self.rng.uniform(0.3, 1.0), payer.program.begin, payer.live)
-        for one in filter(None, (self.reader, self.accountant)):
+        for one in self.onlookers:
             one.program.begin(one.live)
         rng = self._restarts
         for _ in range(rng.choice(RESTARTS)):
@@ -151,7 +156,7 @@ class Workload:
 
     def _restart(self, program: Program) -> None:
         program.restart()
-        for one in filter(None, (self.reader, self.accountant)):
+        for one in self.onlookers:
             if one.program is program:
                 program.begin(one.live)
         for payer in self._payers:
