@@ -47,9 +47,9 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
     """Query the history of a node in SQL (DuckDB's). Reads the node's files, whether or not it runs.
 
     The views are transfers, postings (each transfer once for each of its accounts), transactions, accounts (with
-    their balances), account_changes, failed and segments. They have everything that was committed when the command
-    started; stderr says how far they reach, and what is missing. A query can change nothing and read no other files. A
-    table has at most 1,000 rows; for more, use --format csv or --json.
+    their balances), holds, hold_steps, account_changes, failed, units and segments. They have everything that was
+    committed when the command started; stderr says how far they reach, and what is missing. A query can change nothing
+    and read no other files. A table has at most 1,000 rows; for more, use --format csv or --json.
 
     Amounts are integers in minor units. `amount` includes holds; to add up money, use `moved` in transfers, or `change`
     in postings, which is positive if the account was credited and negative if it was debited.

@@ -33,6 +33,8 @@ SCRIPT = """
     unit list |
     history | ann
     statement | ann
+    balances |
+    period show |
     search | --reference r
     audit |
     sample | --accounts 40 --payments 20
