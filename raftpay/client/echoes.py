@@ -100,7 +100,7 @@ class _EchoedOutcomes(Outcomes[ResultKind]):
     __slots__ = ("echo", "item")
 
     def __init__(self, table: ResultTable[ResultKind], parts: Sequence[Answer]) -> None:
-        super().__init__(table, [part[:2] for part in parts])
+        super().__init__(table, (parts[0][:2],) if len(parts) == 1 else [part[:2] for part in parts])
         self.echo, self.item = parts[0][3:] if parts else (None, None)
         if isinstance(self.item, int):
             self._reasons[0] = table.refusal_of(self.item)

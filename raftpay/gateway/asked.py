@@ -76,7 +76,7 @@ async def shown(call: Call, view: Callable[[units.Record, Units], units.View], r
 
 def judge(call: Call, outcome: Outcome[Result]) -> None:
     """Sets the status of a reply to a creation, or raises its refusal."""
-    if outcome.result.wire_name == "created":
+    if outcome.result == 0:  # CREATED, of every kind
         call.status = 201
     elif outcome.is_ok:
         call.headers[REPLAYED] = "true"

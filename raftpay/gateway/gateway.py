@@ -165,8 +165,10 @@ class Gateway:
         clients.hold(client)
         try:
             given = await self._read(request, route, length, has_query="?" in request.raw_path)
-            handle = partial(route.handler, call, **given)
-            reply = await (handle() if lineage is None else self._write(call, handle, token, lineage))
+            if lineage is None:
+                reply = await route.handler(call, **given)
+            else:
+                reply = await self._write(call, partial(route.handler, call, **given), token, lineage)
             if not isinstance(reply, msgspec.Struct) and isinstance(reply, web.StreamResponse):
                 return reply
             reply = reply if isinstance(reply, bytes) else _encode(reply)
@@ -176,7 +178,8 @@ class Gateway:
         except HeadAnswered:
             return call.stream
         finally:
-            self._body_bytes.add(token, -length)
+            if length:
+                self._body_bytes.add(token, -length)
             clients.release(call.client)
 
     async def _metrics(self, request: web.BaseRequest, token: str) -> web.Response:

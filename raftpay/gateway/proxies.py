@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import Final
 
-from aiohttp import HttpVersion10, web
+from aiohttp import HttpVersion10, hdrs, web
 
 from raftpay.errors import ConfigError
 from raftpay.log import log_line
@@ -15,7 +15,14 @@ from raftpay.log import log_line
 Network = IPv4Network | IPv6Network
 
 _log: Final = logging.getLogger("raftpay.gateway")
-_SIGNS: Final = ("X-Forwarded-For", "X-Forwarded-Host", "X-Forwarded-Proto", "X-Real-IP", "Forwarded", "Via")
+_SIGNS: Final = (
+    hdrs.X_FORWARDED_FOR,
+    hdrs.X_FORWARDED_HOST,
+    hdrs.X_FORWARDED_PROTO,
+    hdrs.FORWARDED,
+    hdrs.VIA,
+    "X-Real-IP",
+)
 _WITH_PORT: Final = re.compile(r"\[(.*)\](?::[0-9]+)?|([0-9.]+):[0-9]+")
 _HOPS_MAX: Final = 16
 _WARN_EVERY_S: Final = 60.0
@@ -57,8 +64,10 @@ class ExposureWarning:
 
     def look_at(self, request: web.BaseRequest) -> None:
         # nginx adds no header by default, but it speaks HTTP/1.0.
-        is_old = request.version == HttpVersion10
-        sign = next(filter(request.headers.__contains__, _SIGNS), "HTTP/1.0" if is_old else "")
+        headers, sign = request.headers, "HTTP/1.0" if request.version == HttpVersion10 else ""
+        for name in _SIGNS:
+            if name in headers:
+                sign = name
         if sign and time.monotonic() >= self._next_s:
             self._next_s = time.monotonic() + _WARN_EVERY_S
             message = (
