@@ -42,10 +42,10 @@ WEBHOOKS = {
 REQUESTS: dict[str, Callable[[int], tuple[str, object]]] = {
     "http_empty": lambda _: ("GET /healthz", {}),
     "http_balance": lambda n: (f"GET /v1/accounts/{account_id(n % ACCOUNTS)}", {}),
+    "http_last_20": lambda n: (f"GET /v1/accounts/{account_id(n % ACCOUNTS)}/transfers?limit=20&newest_first=true", {}),
     "http_transfer": lambda n: (f"PUT /v1/transfers/t{n:012}", leg(n)),
     "http_transaction": lambda n: (f"PUT /v1/transactions/x{n:012}", {"legs": [leg(n)] * 3}),
     "http_capture": lambda n: (f"POST /v1/holds/h{n:012}/post", {}),
-    "http_last_20": lambda n: (f"GET /v1/accounts/{account_id(n % ACCOUNTS)}/transfers?limit=20&newest_first=true", {}),
 }
 LOADS = ["changes", "http_changes", "nats", *WEBHOOKS, *REQUESTS]
 RATIOS = {
