@@ -129,7 +129,7 @@ def test_the_record_of_acts_can_be_read_by_the_ids_that_a_list_gives_and_not_cha
     act = web.get("/v1/transfers?currency=XXX")["items"][0]
     path = f"/v1/transfers/{quote(act['id'])}"
 
-    assert web.get(path) == act
+    assert web.get(path) == act | {"refunded": "0"}
     for side in ("debit_account", "credit_account"):
         assert web.get(f"/v1/accounts/{quote(act[side])}")["id"] == act[side]
     assert web("POST", f"{path}/reverse", {}, Idempotency_Key="undo").verdict == (
