@@ -95,7 +95,7 @@ class TransactionLane(EventLane):
 
 
 class TransactionCreation(Creation[Transaction, CreateTransferResult]):
-    lane = TransactionLane
+    lane: type[EventLane] = TransactionLane
 
     def __init__(self, open_session: Callable[[], HasLanes], deadline_s: float) -> None:
         super().__init__(TRANSACTION_EVENTS, open_session, deadline_s)
