@@ -65,6 +65,7 @@ def test_a_query_that_meets_damage_is_answered_and_the_run_is_rebuilt(harm):
         "another's": lambda: run(write_file(pair.disk, name, [whole[other]])),
     }[harm]()
 
+    assert [*pair.archive.by_account.segments_with(0, range(4))] == [0, 1, 2, 3]
     check_accounts(pair)
 
     assert build(pair.archive) == whole

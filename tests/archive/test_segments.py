@@ -393,5 +393,7 @@ def test_a_file_of_a_newer_release_is_named_as_such() -> None:
         disk.remove(lost)
     disk.create(name).pwrite(data, 0)
 
-    with pytest.raises(StorageError, match=r"format version 9 found, 1 or 4 expected\. Run the release that wrote it"):
+    with pytest.raises(
+        StorageError, match=r"format version 9 found, 1 or 4 or 5 expected\. Run the release that wrote it"
+    ):
         opened(disk)

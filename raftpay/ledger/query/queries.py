@@ -440,24 +440,25 @@ class Queries:
 
     def record_of(self, movement: Movement, status: PendingStatus, refunded: int | None = None) -> TransferRecord:
         accounts = self._books.accounts
+        # By position, which is faster.
         return SentRecord(
-            id=movement.id,
-            debit_account=accounts.ids[movement.debit],
-            credit_account=accounts.ids[movement.credit],
-            amount=movement.amount,
-            currency=accounts.currencies[movement.debit],
-            code=movement.code,
-            reference=movement.reference,
-            flags=movement.flags,
-            target_id=movement.target_id,
-            timeout_s=movement.timeout_s,
-            timestamp=movement.timestamp,
-            pending_status=status,
-            metadata=pairs_of(movement.metadata),
-            by=movement.caller,
-            transaction_id=movement.transaction_id,
-            value_date=date_of(movement.value_date) if movement.value_date else None,
-            hold_total=movement.hold_total,
+            movement.id,
+            accounts.ids[movement.debit],
+            accounts.ids[movement.credit],
+            movement.amount,
+            accounts.currencies[movement.debit],
+            movement.code,
+            movement.reference,
+            movement.flags,
+            movement.target_id,
+            movement.timeout_s,
+            movement.timestamp,
+            status,
+            pairs_of(movement.metadata),
+            movement.caller,
+            movement.transaction_id,
+            date_of(movement.value_date) if movement.value_date else None,
+            movement.hold_total,
             refunded=refunded,
         )
 

@@ -111,19 +111,21 @@ class RecentHistory:
         live = self._books.histories.first_live(account)
         span = range(bisect_left(rows, query.first, live), bisect_left(rows, query.last, live))
         walk = span[::-1] if query.newest_first else span
-        found: list[int] = []
-        looked_at = 0
-        places = self._books.transfers.places(rows[position] for position in walk[:looked_at_max])
-        if query.limit:
-            for block, offset in places:
-                looked_at += 1
-                side = {"debit": block.debits, "credit": block.credits}.get(query.direction)
-                if (side is None or side[offset] == account) and self._is_wanted(query, block, offset):
-                    found.append(walk[looked_at - 1])
-                    if len(found) == query.limit:
-                        break
-        rest = walk[looked_at:]
-        return AccountRows(self._shown(account, found, query), looked_at, rows[rest[0]] if rest else None)
+        # By position among the account's rows.
+        found: dict[int, Movement] = {}
+        looked_at, side = 0, query.direction
+        for block, offset in self._books.transfers.places(map(rows.__getitem__, walk[:looked_at_max])):
+            if len(found) == query.limit:
+                break
+            is_of_side = not side or (block.debits[offset] == account) == (side == "debit")
+            if is_of_side and self._is_wanted(query, block, offset):
+                found[walk[looked_at]] = block.movement(offset)
+            looked_at += 1
+        balances = [_NOT_ASKED_FOR] * len(found)
+        if query.with_balances:
+            balances = self._books.histories.balances_at(account, sorted(found))[:: walk.step]
+        next_row = rows[walk[looked_at]] if looked_at < len(walk) else None
+        return AccountRows([*map(AccountRow, found.values(), balances)], looked_at, next_row)
 
     def last_account_row(self, account: int, *, time: int) -> AccountRow | None:
         position = self._books.histories.last_not_after(account, time)
@@ -131,18 +133,6 @@ class RecentHistory:
             return None
         balances = self._books.histories.balances_at(account, [position])[0]
         return AccountRow(self._movement(account, position), balances)
-
-    def _shown(self, account: int, positions: list[int], query: RowQuery) -> list[AccountRow]:
-        """The account's rows at these positions, which are in the order of the query."""
-        if not query.with_balances:
-            return [AccountRow(self._movement(account, position), _NOT_ASKED_FOR) for position in positions]
-        ascending = positions[::-1] if query.newest_first else positions
-        balances = self._books.histories.balances_at(account, ascending)
-        shown = [
-            AccountRow(self._movement(account, position), after)
-            for position, after in zip(ascending, balances, strict=True)
-        ]
-        return shown[::-1] if query.newest_first else shown
 
     def _movement(self, account: int, position: int) -> Movement:
         return self._books.transfers.movement(self._books.histories.rows[account][position])
