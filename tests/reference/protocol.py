@@ -1,6 +1,7 @@
 """docs/reference/protocol.md: operations, types, flags and result numbers, from the table of operations."""
 
 from collections.abc import Iterator
+from datetime import date
 from enum import Enum
 from types import NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
@@ -21,7 +22,15 @@ from raftpay.ledger import (
 from raftpay.operations import OPERATIONS, Kind, Operation, Read
 from tests.reference.markdown import members, table
 
-WORDS: Final = {str: "text", bytes: "bin", int: "integer", float: "float", bool: "bool", NoneType: "null"}
+WORDS: Final = {
+    str: "text",
+    bytes: "bin",
+    int: "integer",
+    float: "float",
+    bool: "bool",
+    NoneType: "null",
+    date: "YYYY-MM-DD",
+}
 SUMS: Final = {name for name, sent in CurrencyTotals("", 0, 0, 0, 0, 0).in_decimal().items() if sent == "0"}
 
 
