@@ -18,7 +18,7 @@ from raftpay.ledger.records import BalanceRecord
 from raftpay.ledger.types import TIME_MAX
 from raftpay.payments.iso20022 import camt
 from raftpay.payments.iso20022.camt import camt_entries, camt_head
-from raftpay.payments.report_csv import LINE_COLUMNS, line_cells, pairs_text
+from raftpay.payments.report_csv import line_cells, line_columns, pairs_text
 from raftpay_cli.amounts import decimals, figure
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -76,7 +76,8 @@ def statement(settings: Settings, account_id: str, begin: str | None, end: str |
         elif form == "csv":
             places = decimals(account.currency)
             emit_csv(
-                LINE_COLUMNS, (line_cells(line, asked, places) for lines in _wanted_pages(found) for line in lines)
+                line_columns(asked),
+                (line_cells(line, asked, places) for lines in _wanted_pages(found) for line in lines),
             )
         else:
             _write_camt(found)

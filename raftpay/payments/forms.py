@@ -53,7 +53,6 @@ ACCOUNT_FLAGS: Final = {
     if flag.name
 }
 
-_BOTH_LIMITS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _AMOUNT_INVALID: Final = CreateTransferResult.AMOUNT_INVALID
 # By number: the numbers are contiguous from 0.
 _TRANSFER_RESULTS: Final = tuple(CreateTransferResult)
@@ -257,12 +256,7 @@ class AccountForm:
             "reference": check_reference(fields.get("reference", ""), invalid.REFERENCE_INVALID),
             "metadata": _metadata(fields, invalid.METADATA_INVALID),
         }
-        made = account_of({"id": account_id, "currency": currency, "overdraft_limit": minor, **read}, is_from_file=True)
-        if made.flags & _BOTH_LIMITS == _BOTH_LIMITS:
-            other = "an overdraft_limit" if minor else "debits_must_not_exceed_credits"
-            why = f"found credits_must_not_exceed_debits and {other}: an account is limited on one side only"
-            refuse(invalid.FLAGS_ARE_MUTUALLY_EXCLUSIVE, f"{why}, so remove one of them")
-        return made
+        return account_of({"id": account_id, "currency": currency, "overdraft_limit": minor, **read}, is_from_file=True)
 
     def why(self, number: int) -> "Why":
         result = _ACCOUNT_RESULTS[number]

@@ -14,12 +14,17 @@ from raftpay.payments.csv_out import Writer
 from raftpay.payments.iso20022.values import END_TO_END_ID, time_text
 
 # From id to reference they are those of a file for `raftpay pay`.
-LINE_COLUMNS: Final = (
+_LINE_COLUMNS: Final = (
     *("time", "id", "debit_account", "credit_account", "amount", "currency", "code", "reference"),
-    *("kind", "change", "balance", END_TO_END_ID, "metadata", "value_date"),
+    *("kind", "change", "balance", END_TO_END_ID, "metadata"),
 )
 SUMS: Final = ("balance", "debits_posted", "credits_posted", "debits_pending", "credits_pending")
 GROUP_COLUMNS: Final = ("group", "currency", "accounts", *SUMS)
+
+
+def line_columns(period: Period) -> tuple[str, ...]:
+    """Programs load a statement by booking time into tables with just its columns."""
+    return (*_LINE_COLUMNS, "value_date") if period.days else _LINE_COLUMNS
 
 
 def line_cells(line: Line, period: Period, decimals: int) -> tuple[object, ...]:
@@ -30,7 +35,8 @@ def line_cells(line: Line, period: Period, decimals: int) -> tuple[object, ...]:
     return (
         *(time_text(transfer.timestamp), transfer.id, transfer.debit_account, transfer.credit_account),
         *(amount, currency, transfer.code, transfer.reference, line.kind, change, balance),
-        *(transfer.metadata.get(END_TO_END_ID, ""), pairs_text(transfer.metadata), period.value_date(transfer)),
+        *(transfer.metadata.get(END_TO_END_ID, ""), pairs_text(transfer.metadata)),
+        *([period.value_date(transfer)] if period.days else []),
     )
 
 

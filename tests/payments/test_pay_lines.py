@@ -185,12 +185,6 @@ def test_an_account_file_gives_accounts() -> None:
             "line_malformed",
             "flags has 'linked': expected debits_must_not_exceed_credits, credits_",
         ),
-        (b"a,EUR,,,credits_must_not_exceed_debits,5.00\n", "flags_are_mutually_exclusive", "and an overdraft_limit"),
-        (
-            b"a,EUR,,,credits_must_not_exceed_debits|debits_must_not_exceed_credits,\n",
-            "flags_are_mutually_exclusive",
-            "one side only",
-        ),
         (b"a,EUR,,,,0.234\n", "overdraft_limit_invalid", "overdraft_limit: '0.234' has 3 decimal(s)"),
     ],
 )

@@ -20,7 +20,7 @@ from raftpay.gateway.routes import XML, Call, route
 from raftpay.ledger import AccountQuery, ValueQuery
 from raftpay.money.units import decimals_of
 from raftpay.payments.iso20022.camt import camt053
-from raftpay.payments.report_csv import LINE_COLUMNS, encoded, line_cells
+from raftpay.payments.report_csv import encoded, line_cells, line_columns
 
 # The time of the last line, the opening and closing balance, the balance so far, and the ledger's own cursor.
 _CURSOR: Final = re.compile(r"([0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(-?[0-9]{1,19})_(.+)")
@@ -120,7 +120,7 @@ async def get_statement_csv(call: Call, query: Between) -> web.StreamResponse:
     decimals = decimals_of(account.currency, await units_for(call.client, [account.currency]))
 
     async def pieces() -> AsyncGenerator[bytes]:
-        yield encoded([LINE_COLUMNS])
+        yield encoded([line_columns(whole.period)])
         async for lines in whole.pages():
             yield encoded(line_cells(line, whole.period, decimals) for line in lines)
         whole.check_total()
