@@ -55,17 +55,21 @@ def main() -> int:
             for first in range(opened, size, _BATCH):
                 client.create_accounts([Account(_id(number), "EUR") for number in range(first, first + _BATCH)])
             time.sleep(3)  # For the snapshots that the openings have caused.
-            before, term = client.balances(now).time, client.status().term
+            before, terms = client.balances(now).time, [client.status().term]
             idle.append(_median_ms(client, now, size))
+            terms.append(client.status().term)
             paying = beside.submit(_pay, payer, size, stop := threading.Event())
             try:
                 busy = _median_ms(client, now, size)
             finally:
                 stop.set()
             paying.result()
+            terms.append(client.status().term)
             past = _median_ms(client, BalancesQuery("customers:", 2, at=before), size)
-            elections += client.status().term - term
+            terms.append(client.status().term)
+            elections += terms[-1] - terms[0]
             print(f"{size:>9,} accounts: {idle[-1]:.1f} ms; {busy:.1f} during payments; {past:.1f} as of before those")
+            print(f"{'':>9} the term at the start, and after each of the three: {terms}")
     print(f"ratio {idle[1] / idle[0]:.1f} (at most {RATIO_MAX}), elections {elections}")
     return int(idle[1] > RATIO_MAX * idle[0] or elections > 0)
 
