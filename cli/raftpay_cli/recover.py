@@ -22,7 +22,7 @@ from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.disarming import disarm_for
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, facts, moment, say, table, word
-from raftpay_cli.restore import advice, check_none_runs, described
+from raftpay_cli.restore import advice, check_none_runs, described, where_restored
 from raftpay_cli.settings import Settings
 from raftpay_cli.unapplied import to_index_option, unapplied_tables
 
@@ -89,7 +89,7 @@ def plan(
         raise ConfigError(f"{out} cannot be written: {error.strerror}. Name another file with --out") from error
     settings.settle(f"The plan is written to {out}.")
     emit(msgspec.to_builtins(made), is_json=settings.is_json, table=lambda: _tables(made))
-    for line in _next_steps(made, out):
+    for line in _next_steps(made, out, identity):
         say(line)
     return ExitCode.OK
 
@@ -124,7 +124,7 @@ def apply(settings: Settings, file: Path, url: str | None, identity: Path | None
     books = carry_out(planned, config, time.time_ns(), sizes=_SIZES)
     settings.settle(f"The ledger as of log entry {books.index:,} is in the new directories.")
     emit(msgspec.to_builtins(books), is_json=settings.is_json, table=lambda: [facts(described(books))])
-    for line in filter(None, [planned.caution, *_after(checks, config)]):
+    for line in filter(None, [planned.caution, *_after(checks, config), where_restored(config)]):
         say(line)
     say(advice(books, is_restored=True))
     return ExitCode.OK
@@ -175,7 +175,7 @@ def _about(check: BackupCheck, made: Plan) -> str:
     )
 
 
-def _next_steps(made: Plan, out: Path) -> Iterator[str]:
+def _next_steps(made: Plan, out: Path, identity: Path | None) -> Iterator[str]:
     if made.caution:
         yield made.caution
     if found := obstacles(made.backups):
@@ -191,9 +191,10 @@ def _next_steps(made: Plan, out: Path) -> Iterator[str]:
             f"Whoever sent entry {made.unapplied[0].index} will send it again, and may stop the new cluster too. Stop "
             "that program, or revoke its access before `raftpay open`."
         )
+    key = f" --identity {shlex.quote(str(identity))}" if identity else ""
     yield (
         "If you accept that, make sure that every old node is stopped for good, then run "
-        f"`raftpay recover apply {shlex.quote(str(out))} --config cluster.toml` with the file of the new cluster."
+        f"`raftpay recover apply {shlex.quote(str(out))} --config cluster.toml{key}` with the file of the new cluster."
     )
 
 

@@ -114,8 +114,7 @@ def restore(
         settings.settle(f"The ledger is restored up to entry {index:,}.")
     emit(msgspec.to_builtins(books), is_json=settings.is_json, table=lambda: [facts(described(books))])
     if into is None and not dry_run:
-        filled = ", ".join(str(node.data) for node in config.nodes.values())
-        say(f"Restored into {filled}. If a node runs on another host or from another folder, copy its directory there.")
+        say(where_restored(config))
     if is_copy and not dry_run:
         say(_copy_advice(into))
     elif is_standby and not dry_run:
@@ -240,6 +239,11 @@ def described(books: Restored) -> Iterator[tuple[str, str]]:
     if books.due:
         more = f" and {len(books.due) - _DUE_SHOWN:,} more" if len(books.due) > _DUE_SHOWN else ""
         yield "", ", ".join(books.due[:_DUE_SHOWN]) + more
+
+
+def where_restored(config: ClusterConfig) -> str:
+    filled = ", ".join(str(node.data) for node in config.nodes.values())
+    return f"Restored into {filled}. If a node runs on another host or from another folder, copy its directory there."
 
 
 def advice(books: Restored, *, is_restored: bool, is_rewound: bool = False) -> str:

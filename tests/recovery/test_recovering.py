@@ -232,6 +232,17 @@ def test_a_backup_with_entries_that_the_disks_lack_is_not_given_up_silently(
     assert (forced.exit_code, "raftpay reconcile --old file://" in forced.stderr) == (ExitCode.OK, True)
 
 
+def test_the_command_that_a_plan_prints_works_and_names_the_directories(tmp_path, monkeypatch):
+    backed_up(tmp_path, then=1, is_encrypted=True)
+    monkeypatch.chdir(tmp_path)
+
+    planned = raftpay("recover", "plan", "left", "--identity", "backup.identity")
+    applied = raftpay(*planned.stderr.split("`")[-2].split()[1:])
+
+    assert applied.exit_code == ExitCode.OK, applied.output
+    assert str(tmp_path / "n1") in applied.stderr
+
+
 def test_a_close_call_needs_the_identity_of_an_encrypted_backup(tmp_path: Path) -> None:
     config = backed_up(tmp_path, then=1, is_encrypted=True)
 
