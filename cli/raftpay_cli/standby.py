@@ -179,14 +179,22 @@ def _opened(epoch: EpochInfo) -> Iterator[tuple[str, str]]:
 
 
 def _leader(settings: Settings) -> NodeStatus:
-    leader = settings.view(timeout_s=ANSWER_TIMEOUT_S).leader
-    if leader is None:
-        raise NotCommitted("no node of this cluster leads, so nobody follows: see `raftpay status`")
+    """Waits until the deadline for nodes that are starting or electing."""
+    end_s = time.monotonic() + settings.deadline_s
+    while (leader := settings.view(timeout_s=ANSWER_TIMEOUT_S).leader) is None:
+        if time.monotonic() >= end_s:
+            raise NotCommitted("no node of this cluster leads, so nobody follows: see `raftpay status`")
+        time.sleep(0.2)
     return leader
 
 
 def _following(leader: NodeStatus) -> FollowingInfo:
     """Raises Rejected if this is no standby."""
+    if leader.following is None and leader.epoch.is_ended:
+        raise Rejected(
+            "this cluster is no standby: its ledger is closed for good. Once another cluster has taken over, "
+            "`raftpay standby rejoin` with this file makes it the standby of that one"
+        )
     if leader.following is None:
         raise Rejected(
             "this cluster is no standby: its ledger is open, it is a test copy, or its file has no section [standby]. "

@@ -105,8 +105,8 @@ CONDITIONS: Final = {
     "ledger_closed": HealthCondition(
         "this ledger is closed for good",
         Alert("LedgerClosed", "5m"),
-        "Point the clients to the cluster that has taken over, and stop these nodes. Keep their data directories "
-        "until you have reconciled.",
+        "Point the clients to the cluster that has taken over. Make this site its standby with `raftpay standby "
+        "rejoin`, or stop these nodes. Keep their data directories until you have reconciled.",
         effect=STOPPED,
         exit_code=3,
         is_critical=True,

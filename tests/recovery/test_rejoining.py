@@ -58,6 +58,7 @@ def sites(tmp_path):
         opened.callback(west.kill_all)
         run(west, f"restore --from {url} --identity {tmp_path}/identity")
         west.start()
+        assert "follows file:" in run(west, "standby status", None)  # It waits for the first election.
         Site(west.config, None, 60).wait_following()
         yield east, west, unstarted(tmp_path / "lab", name, backup)
 
@@ -84,6 +85,8 @@ def test_a_switch_and_back_with_everything_that_can_come_between(sites, tmp_path
 
     run(west, "standby switch --yes")
     run(west, "account create alice EUR")
+    assert "standby rejoin" in run(east, "standby switch --yes", 1)
+    assert "standby rejoin" in run(east, "status", 3)
     make_key_files("pay", tmp_path / "other-key", tmp_path / "other")
     assert "has the live ledger" in run(west, rejoin, 1)
     assert "Add --identity" in run(east, "standby rejoin", 1)
