@@ -249,7 +249,7 @@ def test_a_preferred_node_takes_over_under_load_and_no_proposal_is_lost(
                 await asyncio.sleep(0)
 
         proposing = [asyncio.create_task(propose()) for _ in range(8)]
-        leader.raft._engine.options = replace(leader.options, preferred_leaders=(preferred.options.name,))
+        leader.raft._engine.membership._options = replace(leader.options, preferred_leaders=(preferred.options.name,))
         await asyncio.gather(*proposing)
 
         assert await preferred.raft.propose(b"after") == b"AFTER"
@@ -267,7 +267,7 @@ def test_a_preferred_node_is_not_asked_to_lead_while_another_is_down(
         preferred, third = (member for member in group.members.values() if member is not leader)
         await third.raft.stop()
         await group.wait_until(lambda: any(not peer.is_connected for peer in leader.raft.peers()))
-        leader.raft._engine.options = replace(leader.options, preferred_leaders=(preferred.options.name,))
+        leader.raft._engine.membership._options = replace(leader.options, preferred_leaders=(preferred.options.name,))
 
         leader.raft._handover.look_at_preference()
 

@@ -99,7 +99,7 @@ def replica(index: int, founding: int, epoch: Epoch) -> SimpleNamespace:
 
     raft = SimpleNamespace(applied_index=index, last_index=index, founding_id=founding, propose=propose, members={})
     vars(raft).update(role="leader", leader="n2", is_voter=True, is_ready=False, command_version=3, peers=list)
-    raft.options = SimpleNamespace(entry_bytes_max=1000)
+    raft.options, raft.is_spare = SimpleNamespace(entry_bytes_max=1000), False
     journal = SimpleNamespace(first_index=2, entry=entry)
     journal.entries = lambda first, last, bytes_max: [*map(entry, range(first, last + 1))]
     return SimpleNamespace(
