@@ -22,6 +22,7 @@ from raftpay.ledger import (
     Transfer,
     TransferRecord,
 )
+from raftpay.ledger.query.queries import is_shown
 from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.money.units import units_in
@@ -109,7 +110,9 @@ class Echoing(StandIn):
         items = list[object]()
         for id_ in ids:
             yield
-            items += [record and self._keep(record) for record in self._ledger.queries.lookup_accounts([id_])]
+            (record,) = self._ledger.queries.lookup_accounts([id_])
+            # A limited caller may open the register of `raftpay pay`, but not read it.
+            items.append(self._keep(record) if record and is_shown(id_, self._prefix) else None)
         return items
 
     def _completed(

@@ -6,6 +6,7 @@ from datetime import date
 import pytest
 
 from raftpay import new_id
+from raftpay.client.echoes import EchoClient
 from raftpay.errors import Rejected
 from raftpay.ledger import (
     Access,
@@ -24,6 +25,7 @@ from raftpay.ledger import (
     Transfer,
     TransferQuery,
 )
+from raftpay.ledger.internal import FILES, NO_CURRENCY
 from raftpay.operations import AccessInfo, Role
 from tests.node.cluster import run_scenario
 from tests.node.test_limited import TILL, F, R, hold, results, settle, with_shop
@@ -182,5 +184,24 @@ def test_a_limited_token_lists_and_adjusts_only_what_is_its_own(tmp_path):
                 await shop.create_transfer(settle("reserve", F.ADJUST, 0))
             with pytest.raises(Rejected, match="uses 'a'"):
                 await shop.create_transfer(Transfer("e", "a", TILL, None, flags=F.TAKE_REST))
+
+    run_scenario(scenario)
+
+
+def test_an_echo_shows_a_limited_token_no_account_that_it_cannot_look_up(tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.node.test_limited.AsyncClient", EchoClient)
+    register, own = (
+        Account(FILES, NO_CURRENCY),
+        Account("shop:new", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS),
+    )
+
+    async def scenario():
+        async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
+            assert await ledger.admin.create_account(register)
+
+            outcome, heard = await shop.make_account(register)
+
+            assert (outcome.is_ok, heard) == (True, None)
+            assert (await shop.make_account(own))[1][0].id == own.id
 
     run_scenario(scenario)
