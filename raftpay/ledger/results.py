@@ -142,7 +142,9 @@ class CreateTransferResult(Result):
         "Give the imported event its own timestamp, from 1 to 2^63-1 nanoseconds since the epoch.")
     IMPORTED_EVENT_TIMESTAMP_MUST_NOT_ADVANCE = 7, DEFINITE, "DT01", (
         "An imported event must be in the past: give it a timestamp before the ledger's time.")
-    RESERVED_FLAG = 8, DEFINITE, None, "Clear the flag bits that have no meaning for a transfer in this release."
+    RESERVED_FLAG = 8, DEFINITE, None, (
+        "The nodes do not know one of the flags: upgrade them all for FORCED, KEEP_REST, ADJUST or TAKE_REST, and "
+        "clear bits that have no meaning.")
     ID_INVALID = 9, DEFINITE, "RF01", (
         "Give an id of 1 to 64 printable ASCII characters without spaces; a UUIDv7 is a good one. A transaction with "
         "unnamed legs may have at most 60.")
@@ -207,7 +209,8 @@ class CreateTransferResult(Result):
     PENDING_TRANSFER_HAS_DIFFERENT_CODE = 43, DEFINITE, None, (
         "The pending transfer has a different code: leave it 0, or correct it or target_id.")
     EXCEEDS_PENDING_TRANSFER_AMOUNT = 44, DEFINITE, "AM02", (
-        "The amount is more than was reserved: post at most that, and make another transfer for the rest.")
+        "The amount is more than is reserved: post at most that, or raise the hold. Keep the id, so that it pays once; "
+        "only KEEP_REST or a transaction needs a new one.")
     PENDING_TRANSFER_HAS_DIFFERENT_AMOUNT = 45, DEFINITE, "AM09", (
         "A void releases the whole reserved amount: leave amount out, or give exactly that.")
     PENDING_TRANSFER_ALREADY_POSTED = 46, DEFINITE, "ARDT", (
@@ -309,7 +312,8 @@ class OperatorResult(Result):
     OVERDRAFT_LIMIT_INVALID = 2, DEFINITE, "AM12", (
         "Give an overdraft_limit from 0 to 2^63-1, to an account with DEBITS_MUST_NOT_EXCEED_CREDITS.")
     OVERDRAFT_LIMIT_BELOW_USE = 3, STATE, "AM14", (
-        "The account is overdrawn by more than that: give a higher overdraft_limit, fund it first, or force the limit.")
+        "The account is overdrawn by more than that: give a higher overdraft_limit, fund it first, or add force "
+        "(--force, FORCE_OVERDRAFT_LIMIT).")
     METADATA_INVALID = 4, DEFINITE, None, _METADATA_LIMITS
 
 

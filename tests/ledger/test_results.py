@@ -143,3 +143,17 @@ def test_no_two_results_of_an_enum_share_a_sentence() -> None:
     for enum, _ in ENUMS:
         sentences = [result.sentence for result in enum]
         assert sorted(set(sentences)) == sorted(sentences)
+
+
+@pytest.mark.parametrize(
+    ("result", "advice"),
+    [
+        # Without KEEP_REST a post would release the rest of its hold.
+        (CreateTransferResult.RESERVED_FLAG, "upgrade"),
+        # Under a new id it would pay next to a late copy, once the hold is raised.
+        (CreateTransferResult.EXCEEDS_PENDING_TRANSFER_AMOUNT, "Keep the id"),
+        (OperatorResult.OVERDRAFT_LIMIT_BELOW_USE, "--force"),
+    ],
+)
+def test_a_refusal_of_a_card_step_names_the_safe_way_on(result: Result, advice: str) -> None:
+    assert advice in result.sentence
