@@ -20,6 +20,7 @@ from raftpay.ledger.types import BATCH_EVENTS_MAX as FULL
 from raftpay.ledger.types import LEGS_MAX, TIME_MAX, CreateTransfers, Step
 from raftpay.local.cluster import LocalCluster
 from raftpay.operations import Role
+from raftpay.service.echoes import ROWS_MAX
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
 from raftpay.wire.tls import call_any_node
 
@@ -145,6 +146,14 @@ CASES: Final = [
     _shop("create_transactions", "sealed, sent again", lambda: [_payrolls(_PAYROLLS)]),
     _shop("create_transactions", "shared metadata", lambda: [_payrolls([_id() for _ in range(_WHOLES)])]),
     _shop("create_transactions", "made and undone", _undone),
+    # Requests that are just small enough for an echo, which they would make too long.
+    _shop("create_transfers+echo", "refunds of sealed rows", lambda: [[_refund(id_, 0) for id_ in _LEGS[:ROWS_MAX]]]),
+    _shop("create_transactions+echo", "sealed, sent again", lambda: [_payrolls(_PAYROLLS[: ROWS_MAX // LEGS_MAX])]),
+    Case("create_accounts+echo", "sent again", lambda: [[Account(id_, "EUR") for id_ in _ACCOUNTS]]),
+    # These echo one record.
+    _shop("update_account+echo", "", lambda: ["shop:0", MOST]),
+    Case("operate+echo", "", lambda: [2, "shop:0"]),
+    Case("close_period+echo", "", lambda: ["2024-01-31"]),
     # Last, because what they make stays in memory.
     _shop(
         "create_transactions",
