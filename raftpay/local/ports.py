@@ -8,6 +8,7 @@ taken from below that range, and tested by binding.
 
 import os
 import random
+from collections import deque
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
@@ -21,6 +22,8 @@ _ROOM_MIN: Final = 2_000
 _TRIES: Final = 2_000
 _SHARES: Final = 16
 LOOPBACK: Final = "127.0.0.1"
+# The ports returned last. Their programs may not have started yet, or may be restarting.
+_recent: Final[deque[int]] = deque(maxlen=256)
 
 
 def free_ports(count: int) -> list[int]:
@@ -31,7 +34,7 @@ def free_ports(count: int) -> list[int]:
     if below - _LOWEST >= _ROOM_MIN:
         # A port is not held until its node starts, so processes that look at the same moment look at different ones.
         own_share = range(_LOWEST + os.getpid() % _SHARES, below, _SHARES)
-        candidates = iter(random.SystemRandom().sample(own_share, len(own_share)))
+        candidates = iter(sorted(random.SystemRandom().sample(own_share, len(own_share)), key={*_recent}.__contains__))
     with ExitStack() as held:
         # All are held until the last is found, so that none is returned twice.
         found: list[int] = []
@@ -41,6 +44,7 @@ def free_ports(count: int) -> list[int]:
                 held.enter_context(bound)
                 found.append(bound.getsockname()[1])
             if len(found) == count:
+                _recent.extend(found)
                 return sorted(found)
     raise ConfigError(f"found only {len(found)} free ports of {count} on {LOOPBACK}")
 

@@ -58,3 +58,7 @@ def test_a_fixed_port_in_use_is_named() -> None:
 def test_a_base_port_without_room_above_it_is_refused(base: int) -> None:
     with pytest.raises(ConfigError, match="expected 1 to 65432"):
         fixed_ports(base, 3)
+
+
+def test_a_port_is_not_returned_again_before_its_program_can_have_started():
+    assert len({port for _ in range(20) for port in free_ports(10)}) == 200

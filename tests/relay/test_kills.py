@@ -57,7 +57,7 @@ async def metric(port, name):
 
 def test_every_event_arrives_in_the_promised_order(cluster, tmp_path):
     single, batch, wide, accounts = receivers = failing(0.01), failing(0.1), failing(0.02), failing(0.05)
-    down, (port,) = Receiver(lambda *_: None), free_ports(1)
+    down = Receiver(lambda *_: None)
 
     async def scenario():
         async with contextlib.AsyncExitStack() as stack:
@@ -84,6 +84,7 @@ def test_every_event_arrives_in_the_promised_order(cluster, tmp_path):
                 await asyncio.to_thread(cluster.wait_ready)
             await client.create_transfer(Transfer("last", *ACCOUNTS[:2], 1))
             cursors = [change.cursor async for change in client.changes(follow=False)]
+            (port,) = free_ports(1)
             with relay(cluster, tmp_path / "second", text, f"--metrics=127.0.0.1:{port}") as last:
                 await until(lambda: all(len(one.kept) == len(cursors) for one in (single, batch, wide)))
                 await bus.wait_stored(len(cursors))
