@@ -45,7 +45,7 @@ async def end_holds(
         except (NotCommitted, Rejected) as error:
             creation.check_denial(error, [asked], sent_before=sent_before or is_taken)
             raise
-        # Without such a transaction the ledger refuses the leg as it is, and so remembers the answer.
+        # Without such a transaction the leg goes as it is: it ends a hold of that id, or its refusal is remembered.
         legs = [_aimed(leg, hold) for hold in _holds(*found)] or [replace(leg, flags=leg.flags & ~FORCED)]
         event = replace(asked, legs=legs)
         outcomes = await creation.create([event], max(ends_s - clock(), MOMENT_S), sent_before=sent_before or is_taken)

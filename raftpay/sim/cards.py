@@ -12,7 +12,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftpay.client.paging import items_of
-from raftpay.ledger import AccountsQuery, HoldsQuery, Ledger, OperatorAction, Transfer, TransferQuery, TransferRecord
+from raftpay.ledger import (
+    AccountsQuery,
+    HoldsQuery,
+    Ledger,
+    OperatorAction,
+    Transfer,
+    TransferQuery,
+    TransferRecord,
+    ValueQuery,
+)
 from raftpay.ledger.days import Calendar, date_of
 from raftpay.ledger.transfers import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, TAKE_REST, VOID
 from raftpay.sim.clients import Ask, Operation
@@ -75,6 +84,9 @@ class Cards:
             lambda client: client.close_period(day, confirm=day, mid_month=True),
             lambda client: client.lookup_transfers(ids),
             lambda client: client.open_holds(query),
+            lambda client: client.period(),
+            lambda client: client.related_transfers(ids[0]),
+            lambda client: client.value_transfers(ValueQuery(account, day, limit=query.limit)),
             lambda client: client.operate(OperatorAction.FORCE_OVERDRAFT_LIMIT, account, overdraft_limit=limit),
         ]
         return rng.choice(asks)

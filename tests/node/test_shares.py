@@ -190,7 +190,7 @@ def test_long_chains_are_read_one_at_a_time(monkeypatch):
 def test_a_batch_that_would_take_too_long_to_decode_is_refused():
     pairs = b"\xdf" + (ITEMS_MAX + 1).to_bytes(4) + b"\xa0\xa0" * (ITEMS_MAX + 1)
     with pytest.raises(TooLargeError, match="pairs of metadata"):
-        check_create_transfers(encode([LEG])[:-1] + pairs)
+        check_create_transfers(encode([LEG])[:-2] + pairs + encode(None))
     with pytest.raises(TooLargeError, match="and conditions"):
         check_create_transactions(encode([["t", [LEG], [[""]] * (ITEMS_MAX + 1)]]))
 

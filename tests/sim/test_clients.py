@@ -81,10 +81,10 @@ def test_payers_ask_every_question_about_the_books() -> None:
     for _ in range(300):
         asyncio.run(questions.draw()(Recorder()))
 
-    # Admins ask for the access list (acts.py); applications.py, cards.py and readers.py ask for the rest.
+    # Admins ask for the access list (acts.py); accountant.py, applications.py, cards.py and readers.py the rest.
     assert asked | {
         "list_access",
-        "open_holds",
+        *("open_holds", "balances", "period", "related_transfers", "value_transfers"),
         "units",
         "changes",
         "packed_changes",
