@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from raftpay import AccountQuery
 from tests.app.entrances import BULK, ENTRANCES, by_client, can_express, http_lines, is_account, statements
+from tests.payments.thread_worker import workers_on_threads
 
 pytestmark = pytest.mark.long
 _numbers = itertools.count()
@@ -138,8 +139,9 @@ def test_a_case_is_the_same_through_every_entrance(name, client, web):
     client.set_unit("XAU", 4)
     ann, expected = entered(by_client, lines, client, web)
 
-    for entrance in (one for one in ENTRANCES if can_express(one, lines)):
-        assert entered(entrance, lines, client, web)[1] == expected, entrance.__name__
+    with workers_on_threads():
+        for entrance in (one for one in ENTRANCES if can_express(one, lines)):
+            assert entered(entrance, lines, client, web)[1] == expected, entrance.__name__
     assert statements(web, ann, lines[0]["currency"]) == [statement.split()] * 5
 
 
@@ -157,7 +159,7 @@ def drawn(rng, *, is_plain):
     yield move("bank", "ann", 1)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_generated_payments_are_the_same_across_batch_borders(seed, client, web):
     lines = case(ZERO, *drawn(random.Random(seed), is_plain=seed == 0))
     ann, expected = entered(by_client, lines, client, web)

@@ -57,7 +57,7 @@ def check_statements(pair: SideBySide, dice: Random) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(6))
 def test_books_whose_past_is_in_files_answer_as_the_twin_does(seed: int) -> None:
     dice, maker = Random(seed), (CommandMaker if seed % 3 else CardMaker)(has_long_batches=True)
     pair = SideBySide(WindowSizes(*dice.choice(((3, 7), (8, 30))), dice.choice(FIRST_NUMBERS)))

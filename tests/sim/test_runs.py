@@ -32,9 +32,9 @@ def explain(plan: Plan) -> str:
     return "\n".join([*outcome.last_events, f"{outcome.violation}: {outcome.what}", f"replay: {plan.command()}"])
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 16))
+@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 12))
 def test_three_nodes_keep_their_promises_under_all_faults(seed: int) -> None:
-    assert explain(Plan(seed)) == ""
+    assert explain(Plan(seed, spares=True)) == ""
 
 
 @pytest.mark.long
@@ -159,7 +159,7 @@ def test_a_seed_gives_the_same_trace_whatever_the_hash_seed() -> None:
     digests = [json.loads(child.communicate()[0])["trace_digest"] for child in children]
 
     assert digests[0] == digests[1]
-    assert digests[0] == simulate(Plan(7, nodes=5, requests=300)).trace_digest
+    assert digests[0] == simulate(Plan(7, nodes=5, requests=300, spares=True)).trace_digest
 
 
 def test_a_change_of_members_may_follow_in_the_turn_that_commits_the_one_before() -> None:

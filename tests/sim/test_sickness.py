@@ -43,7 +43,7 @@ def slow_links(simulation: Simulation, member: SimNode):
 def configure(simulation: Simulation, **options) -> None:
     for member in simulation.members:
         engine = member.life.raft._engine
-        engine.options = replace(engine.options, **options)
+        engine.options = engine.membership._options = replace(engine.options, **options)
 
 
 @pytest.mark.parametrize("sicken", [starve, slow_links])
