@@ -13,7 +13,7 @@ Rules: 1. Any bytes give messages or ProtocolError, and memory stays proportiona
 
 import re
 from collections.abc import Generator, Sequence
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Any, Final, TypeVar
 
 import msgpack  # type: ignore[import-untyped]  # ships no types; skip, feed, tell and OutOfData are used
 import msgspec
@@ -215,13 +215,13 @@ def encode_response(message_id: int, result: object) -> bytes:
     return _ENCODER.encode((1, message_id, None, result))
 
 
-def encode_in_slices(items: Sequence[object], count: int) -> Generator[None, None, Raw]:
-    """Return an array, encoded for a response. It yields after each `count` items."""
+def encode_in_slices(items: list[Any], count: int) -> Generator[None, None, Raw]:  # Any: whatever can be encoded
+    """Return an array, encoded for a response. Yields after each `count` items. Empties the list, to save memory."""
     data = bytearray(b"\xdd" + len(items).to_bytes(4))
-    for place, item in enumerate(items, 1):
-        data += _ENCODER.encode(item)
-        if not place % count:
-            yield
+    while items:
+        data += b"".join(map(_ENCODER.encode, items[:count]))
+        del items[:count]
+        yield
     return Raw(data)
 
 
