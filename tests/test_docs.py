@@ -102,7 +102,7 @@ def test_a_written_page_stays_short() -> None:
 
 
 def test_the_headline_figures_are_those_of_the_performance_page() -> None:
-    headline = set(re.findall(r"\| [\d,]+000 \|", (ROOT / "README.md").read_text()))
+    headline = set(re.findall(r"\| [\d,]+00 \|", (ROOT / "README.md").read_text()))
 
     assert headline
     assert [figure for figure in headline if figure not in (ROOT / "docs/reference/performance.md").read_text()] == []
