@@ -282,7 +282,19 @@ def _ask_again(ledger: Ledger, question: Question, epoch: Epoch) -> bytes:
     ask = ENTRIES[question.operation].answer
     assert ask is not None
     answer = ask(ledger, setting, read_cursor(question.request, lineage))
-    return msgspec.msgpack.encode(with_lineage(at_once(answer) if isinstance(answer, Generator) else answer, lineage))
+    reply = with_lineage(at_once(answer) if isinstance(answer, Generator) else answer, lineage)
+    return _meaning(question, msgspec.msgpack.encode(reply))
+
+
+def _sent(question: Question) -> bytes:
+    return _meaning(question, bytes(_decode_response(question.response).result))
+
+
+def _meaning(question: Question, answer: bytes) -> bytes:
+    """Which events of a page are packed depends on when they came."""
+    if question.operation is not Operations.packed_changes:
+        return answer
+    return msgspec.msgpack.encode(Operations.packed_changes.reply_decoder.decode(answer).unpacked())
 
 
 class _Audit:
@@ -300,7 +312,7 @@ class _Audit:
         answered = [question for question in questions if question.outcome == ANSWERED]
         self._questions = sorted(answered, key=lambda question: question.time, reverse=True)
         self._spanning = {
-            question: Spanning(bytes(_decode_response(question.response).result))
+            question: Spanning(_sent(question))
             for question in answered
             if question.since is not None and question.since < question.time
         }
@@ -329,13 +341,12 @@ class _Audit:
             question = self._questions.pop()
             if question in self._spanning and self._spanning.pop(question).is_explained:
                 continue
-            response = _decode_response(question.response)
-            found = _ask_again(self.ledger, question, self.epoch)
-            if found != bytes(response.result) or question.time != self.ledger.time:
+            sent, found = _sent(question), _ask_again(self.ledger, question, self.epoch)
+            if found != sent or question.time != self.ledger.time:
                 raise self._trace.violated(
                     "linearizability",
                     f"{question.operation.name} {question.request} was answered "
-                    f"{msgspec.msgpack.decode(response.result)} at time {question.time}; the log gives "
+                    f"{msgspec.msgpack.decode(sent)} at time {question.time}; the log gives "
                     f"{msgspec.msgpack.decode(found)} at time {self.ledger.time}",
                 )
 

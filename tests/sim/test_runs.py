@@ -162,6 +162,10 @@ def test_a_seed_gives_the_same_trace_whatever_the_hash_seed() -> None:
     assert digests[0] == simulate(Plan(7, nodes=5, requests=300, spares=True)).trace_digest
 
 
+def test_a_page_of_events_may_be_packed_otherwise_if_it_waited_for_the_disk():
+    assert explain(Plan(864660305730, spares=True)) == ""
+
+
 def test_a_change_of_members_may_follow_in_the_turn_that_commits_the_one_before() -> None:
     """Seed 200569: the checks, which look at commits after a turn, took the second change for too early."""
     outcome = simulate(Plan(200569))
