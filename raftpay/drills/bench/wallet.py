@@ -6,7 +6,7 @@ Each payer has customers of its own, so it knows what their balances and latest 
 import itertools
 import random
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from typing import Final, NamedTuple, Protocol
 
 from raftpay.client import AsyncClient, NotCommitted, OutcomeUnknown
@@ -111,10 +111,16 @@ class Customers(Measured):
     """The payers of this load. Its record counts requests."""
 
     def __init__(self, place: Place, load: Load, accounts: int, *, seconds: float, calls_per_s: float | None) -> None:
+        self._opening: AbstractAsyncContextManager[Entrance | None] = nullcontext()
+        if load.gateway:
+            # Before the schedule begins, because it takes a while.
+            from raftpay.drills.bench.wallet_http import gateway_at  # noqa: PLC0415  needs the extra "server"
+
+            self._opening = gateway_at(load.gateway, place)
         payers = min(load.payers, accounts)
         super().__init__(place, Schedule(seconds, calls_per_s), payers)
         self._shares = [range(first, accounts, payers) for first in range(payers)]
-        self._url, self._made = load.gateway, 0
+        self._made = 0
         self._gateway: Entrance | None = None
 
     @property
@@ -122,11 +128,7 @@ class Customers(Measured):
         return self._made
 
     async def _generate(self) -> None:
-        async with AsyncExitStack() as stack:
-            if self._url:
-                from raftpay.drills.bench.wallet_http import gateway_at  # noqa: PLC0415  needs the extra "server"
-
-                self._gateway = await stack.enter_async_context(gateway_at(self._url, self.place))
+        async with self._opening as self._gateway:
             await super()._generate()
 
     async def _pay(self, client: AsyncClient) -> None:
