@@ -15,7 +15,7 @@ View = TypeVar("View")
 
 # A unit may get its decimals while it is in use, and lose them in a restore.
 _AGE_S_MAX: Final = 1.0
-# Until when an answer holds, and the decimals of the units that were wanted in that time.
+# When the oldest answer was asked for, and the decimals of the units that were wanted since.
 _known: Final[WeakKeyDictionary[AsyncClient, tuple[float, Units]]] = WeakKeyDictionary()
 
 
@@ -24,12 +24,13 @@ async def units_for(client: AsyncClient, currencies: Iterable[str]) -> Units:
     own = {currency for currency in currencies if currency and currency not in FIXED}
     if not own:
         return NO_UNITS
-    now, (until, units) = time.monotonic(), _known.get(client, (0.0, NO_UNITS))
-    if now > until:
-        until, units = now + _AGE_S_MAX, NO_UNITS
+    now = time.monotonic()
+    since, units = _known.get(client, (now, NO_UNITS))
+    if now - since >= _AGE_S_MAX:
+        since, units = now, NO_UNITS
     if not own <= units.keys():
         units = dict.fromkeys((*units, *own), 0) | await client.units()
-        _known[client] = until, units
+        _known[client] = since, units
     return units
 
 
