@@ -309,7 +309,7 @@ def test_the_books_are_compared_when_all_have_applied_what_was_committed_while_d
     "plan",
     [
         pytest.param(Plan(692947140314, nodes=5, only=(0, 3)), id="the leader is in doubt"),
-        pytest.param(Plan(7027, requests=300, kinds=("alter",)), id="nobody pays"),
+        pytest.param(Plan(7027, requests=300, kinds=("alter",), may_use_cards=False), id="nobody pays"),
     ],
 )
 def test_wrong_books_have_time_while_nobody_is_answered(plan: Plan) -> None:
