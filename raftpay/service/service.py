@@ -35,7 +35,7 @@ from raftpay.service import own_accounts, reports, requests
 from raftpay.service.acts import Acts
 from raftpay.service.after_loss import AfterLoss
 from raftpay.service.automation import Automation
-from raftpay.service.callers import STRANGER, TAKEN_BACK, bearer, current
+from raftpay.service.callers import STRANGER, TAKEN_BACK, Caller, bearer, current
 from raftpay.service.calls import BAD_TOKEN, FORBIDDEN, INVALID, OVERLOADED, RESTORED, UNAVAILABLE, Call, Refusals
 from raftpay.service.cursors import read_cursor, with_lineage
 from raftpay.service.echoes import Echoing
@@ -190,7 +190,7 @@ class Service:
     def _question(self, answer: Answer, call: Call, asked: Request, *, is_heavy: bool = True) -> None:
         if self._is_old(call, asked):
             return
-        steps, read = self._answer(call, answer, asked), _read_of(asked)
+        steps, read = self._answer(call, answer, asked, current(call.caller, self._ledger.access)), _read_of(asked)
         if read == "linearizable":
             ahead = self._ledger.queries.ahead_of(asked.query) if isinstance(asked, OfTransfers) else None
             self.reads.submit(call, steps, ahead, is_heavy=is_heavy)
@@ -208,13 +208,17 @@ class Service:
             call.refuse(UNAVAILABLE, why)
         return bool(why)
 
-    def _answer(self, call: Call, answer: Answer, asked: Request) -> Iterator[None]:
+    def _answer(self, call: Call, answer: Answer, asked: Request, admitted: Caller) -> Iterator[None]:
         # A node that was behind may have learned of another cluster only while the call waited.
         if self._is_old(call, asked, has_asked_leader=True):
             return
         caller = current(call.caller, self._ledger.access)
         if not caller.operations:
             call.refuse(BAD_TOKEN, f"{call.caller.name} {TAKEN_BACK}")
+            return
+        # `begin` has judged the request by the access list of then, which on a follower may have been out of date.
+        if caller != admitted:
+            call.refuse(UNAVAILABLE, f"the rights of {caller.name} changed while the query waited; ask again")
             return
         if call.outlet.is_full:
             call.refuse(OVERLOADED, "too many unread responses on this connection; read them, then try again")

@@ -1,11 +1,18 @@
 """Real followers answer history, and know each other's health."""
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from raftpay import Account, AccountQuery, AsyncClient, Transfer
+from raftpay.fronts.rpc_calls import RpcCall
+from raftpay.ledger import Access, Act, Command
+from raftpay.operations import OfAccount, Operations
 from raftpay.raft.fitness import STARVED
 from raftpay.raft.vitals import Monitor
-from tests.node.cluster import run_scenario
+from raftpay.service.callers import known_client
+from tests.node.cluster import run_scenario, until
+from tests.node.test_calls import Collected
 
 
 def test_history_from_followers_has_the_payment_just_made(run_cluster, monkeypatch):
@@ -27,6 +34,25 @@ def test_history_from_followers_has_the_payment_just_made(run_cluster, monkeypat
 
             leader, *followers = (n.service.reads.round_count - then for n, then in zip(nodes, before, strict=True))
             assert leader < sum(followers)
+
+    run_scenario(scenario)
+
+
+def test_a_follower_that_was_behind_shows_nothing_under_rights_that_are_gone(run_cluster):
+    async def scenario():
+        async with run_cluster(start=False) as cluster:
+            await cluster.start("n1")
+            node, asked = cluster.nodes["n1"], OfAccount(AccountQuery("bank"), read="local")
+            errors = []
+            for entry in (Access("ann", "reader", accounts="shop:"), Access("bob", "monitor")):
+                outlet = Collected(known_client(entry.name, "reader"))
+
+                node.service.begin(RpcCall(outlet, 1), Operations.account_transfers, lambda: asked)
+                node.replica.ledger.apply(Command(node.replica.ledger.time + 1, [Act("eve", "add_access", entry)]))
+                await until(partial(len, outlet.responses))
+                errors.append(outlet.only().error)
+
+            assert [error and error.code for error in errors] == ["unavailable"] * 2
 
     run_scenario(scenario)
 
