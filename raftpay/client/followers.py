@@ -68,7 +68,8 @@ class Followers:
             del waiting[answer]
         if isinstance(ending, RpcResponse) and (ending.error is None or is_final(ending.error)):
             self._have_answered.add(address)
-            return ending
+            # A node checks rights before it has caught up, so only the leader is sure to know the latest grant.
+            return None if ending.error is not None and ending.error.code == "forbidden" else ending
         self.avoid(address)
         return None
 
@@ -88,7 +89,9 @@ class Followers:
         return None
 
     async def _watch(self, address: str) -> None:
-        """A query may take long, as long as its follower shows that it keeps up."""
+        """Gives up on a follower that neither answers nor passes a probe. A node answers the queries of a connection
+        in order, so the probe also fails behind a read that hangs on its disk.
+        """
         waiting = self._waiting[address]
         while waiting:
             self._have_answered.discard(address)

@@ -96,6 +96,15 @@ def test_a_rejection_is_not_carried_to_the_leader():
     asyncio.run(test())
 
 
+def test_only_the_leader_may_forbid_a_query_because_a_follower_may_not_know_a_grant_yet():
+    async def test():
+        async with cluster(sick=2) as (nodes, client):
+            nodes[1].script.append(refuse("forbidden"))
+            assert await shares(nodes, client, 3) == [1, 3, 0]
+
+    asyncio.run(test())
+
+
 def test_concurrent_queries_leave_in_one_write():
     async def test():
         async with cluster(sick=1) as (nodes, client):
