@@ -29,7 +29,7 @@ RaftpayError
     ├── OutcomeUnknown       it may have happened: send the same request again, with the same ids
     └── Rejected             the same, but sending it again will not help
         ├── BooksRestored    the ledger was restored since this client began: payments may be missing
-        └── CursorLost       the cursor of a lost event, or of another ledger
+        └── CursorLost       a cursor from before a restore, or from another ledger
 """
 
 
@@ -226,11 +226,11 @@ class BooksRestored(Rejected):
 
 
 class CursorLost(Rejected):
-    """The cursor belongs to another ledger, or to what this one lost in a restore: what you read may no longer be true.
+    """The cursor belongs to another ledger, or to this one before a restore: what you read may no longer be true.
 
-    rewind_to, sequence: the cursor and the number of the last event that survived. Undo the events with greater
-        numbers, and continue after that cursor. If `rewind_to` is "", no such place is known: check that this is the
-        right ledger, read it again from the start, and compare that with what you have.
+    rewind_to, sequence: where to continue, and the number of the last event that survived. First undo the events with
+        greater numbers. If `rewind_to` is "", no such place is known: check that this is the right ledger, read it
+        again from the start, and compare that with what you have.
     """
 
     code = "cursor"

@@ -47,7 +47,7 @@ _LINE_START: Final = b'{"sequence"'
 @click.option(
     "--rewind",
     is_flag=True,
-    help="If a restore has lost events, print `ledger.rewound` and go on from the last one that survived.",
+    help="After a restore, print `ledger.rewound` and go on with the events that survived, instead of exiting with 1.",
 )
 @pass_settings
 def tail(
@@ -84,10 +84,7 @@ def tail(
         try:
             for page in _pages(read, cursor, follow=not no_follow):
                 for loss in _passed(page, cursor):
-                    if rewind:
-                        sys.stdout.write(f"{_rewound(loss, is_json=settings.is_json)}\n")
-                    else:
-                        say(f"The ledger was restored to event {loss.sequence}: later numbers are given out again.")
+                    sys.stdout.write(f"{_rewound(loss, is_json=settings.is_json)}\n")
                 lines = (json_text(_value(one)) if settings.is_json else printable(_line(one)) for one in page.items)
                 sys.stdout.write("".join(f"{line}\n" for line in lines))
                 if cursor_file is not None and page.cursor != cursor:
@@ -107,10 +104,10 @@ def tail(
 
 def _read(client: Client, after: str, *, internal: bool, rewind: bool, wait_s: float = 0.0) -> ChangePage:
     try:
-        return client.changes_page(after, wait_s=wait_s, internal=internal)
+        return client.changes_page(after, wait_s=wait_s, internal=internal, rewinds=rewind)
     except CursorLost as error:
         if error.rewind_to and rewind:
-            return client.changes_page(error.rewind_to, internal=internal)
+            return client.changes_page(error.rewind_to, internal=internal, rewinds=True)
         if error.rewind_to:
             error.args += ("With --rewind, this command prints a line that says so, and goes on",)
         raise

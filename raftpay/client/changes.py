@@ -18,7 +18,7 @@ from raftpay.client.neighbours import Neighbours
 from raftpay.client.routing import Effort, Router
 from raftpay.errors import ClientError, ProtocolError
 from raftpay.ledger import Change, ChangePage
-from raftpay.operations import ChangesAfter, Kind, Operations
+from raftpay.operations import ChangesAfter, Kind, Operations, PackedAfter
 from raftpay.wire.rpc import decode_value
 
 PAGE_EVENTS: Final = 1000
@@ -87,10 +87,10 @@ class Tail:
         await asyncio.gather(*self._waiting.values(), return_exceptions=True)
 
     async def page(
-        self, asked: ChangesAfter, *, wait_s: float, deadline_s: float, address: str | None, internal: bool
+        self, asked: PackedAfter, *, wait_s: float, deadline_s: float, address: str | None, internal: bool
     ) -> ChangePage:
         """The next events; none only at the end of the wait. Raises ClientError."""
-        encode_params(Operations.changes, asked)
+        encode_params(Operations.packed_changes, asked)
         end_s = self._loop.time() + check_wait(wait_s)
         while True:
             left_s = end_s - self._loop.time()
@@ -106,7 +106,7 @@ class Tail:
                 return replace(page, items=items)
             asked = replace(asked, after=page.cursor)
 
-    async def _wait(self, asked: ChangesAfter, deadline_s: float, address: str | None) -> ChangePage | ClientError:
+    async def _wait(self, asked: PackedAfter, deadline_s: float, address: str | None) -> ChangePage | ClientError:
         # Only waits that are about equally long are shared, so none ends much too late.
         key = replace(asked, wait_s=round(asked.wait_s, 1)), deadline_s, address
         task = self._waiting.get(key)
@@ -115,7 +115,7 @@ class Tail:
             task.add_done_callback(lambda done: self._waiting.get(key) is done and self._waiting.pop(key))
         return await asyncio.shield(task)
 
-    async def _ask(self, asked: ChangesAfter, deadline_s: float, address: str | None) -> ChangePage | ClientError:
+    async def _ask(self, asked: PackedAfter, deadline_s: float, address: str | None) -> ChangePage | ClientError:
         if asked.wait_s and asked.after == self._end[0]:
             await asyncio.sleep(min(asked.wait_s, self._end[1] - self._loop.time()))
         effort = Effort(Operations.changes.name, Kind.QUESTION, self._router, wants_leader=False, aimed=address)
@@ -126,6 +126,9 @@ class Tail:
         def params() -> ChangesAfter:
             """A node that takes over waits only for the rest of the time."""
             effort.wait_s = max(0.0, min(asked.wait_s, end_s - self._loop.time()))
+            if effort.chosen_method == effort.method:
+                # An older release knows no `rewinds`: a loss ends all its cursors.
+                return ChangesAfter(asked.after, asked.limit, effort.wait_s, read=asked.read)
             return replace(asked, wait_s=effort.wait_s)
 
         try:

@@ -114,6 +114,7 @@ class Reads(Core):
         follow: bool = True,
         limit: int = PAGE_EVENTS,
         internal: bool = True,
+        rewinds: bool = False,
         **how: Unpack[How],
     ) -> AsyncIterator[Change]:
         """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails.
@@ -122,11 +123,14 @@ class Reads(Core):
             f"@{time_ns}", to begin with the first event of that time or later.
         follow: pass False to stop at the end. limit: events per request.
         internal: pass False to leave out raftpay's own events (`Change.is_internal`).
+        rewinds: pass True if you never act on an event beyond `after`, or skip repeats by their cursor and watch
+            `ChangePage.losses`. Events that survive a restore then keep their cursors, and those stay valid.
 
-        Raises CursorLost if a restore has lost that event, and NotCommitted if no node answers within the deadline:
-        call it again with your last cursor.
+        Raises CursorLost after a restore (with `rewinds`, only if it has lost that event), and NotCommitted if no node
+        answers within the deadline: call it again with your last cursor.
         """
-        return async_changes_of(partial(self.changes_page, limit=limit, internal=internal, **how), after, follow=follow)
+        fetch = partial(self.changes_page, limit=limit, internal=internal, rewinds=rewinds, **how)
+        return async_changes_of(fetch, after, follow=follow)
 
     async def changes_page(
         self,
@@ -135,6 +139,7 @@ class Reads(Core):
         wait_s: float = 0.0,
         limit: int = PAGE_EVENTS,
         internal: bool = True,
+        rewinds: bool = False,
         **how: Unpack[How],
     ) -> ChangePage:
         """Return the next events after a cursor. Arguments and errors are those of `changes`.
@@ -144,7 +149,7 @@ class Reads(Core):
         # Waiting makes up for an answer that is a little old.
         read = how.get("read", 1.0 if wait_s and after != "end" and self._read == "linearizable" else self._read)
         deadline_s = check_deadline(self._deadline(how.get("deadline_s")))
-        asked, address = rows.ChangesAfter(after, limit, read=read), check_address(how.get("address"))
+        asked, address = rows.PackedAfter(after, limit, rewinds=rewinds, read=read), check_address(how.get("address"))
         tail = self._open_session().tail
         return await tail.page(asked, wait_s=wait_s, deadline_s=deadline_s, address=address, internal=internal)
 

@@ -204,8 +204,8 @@ class Effort:
     wait_s = 0.0
     # A local read, which any cluster may answer.
     is_local = False
-    # One with the same parameters, for the nodes that know it.
-    faster_method = ""
+    # One that does the same, for the nodes that know it; and the method of the latest attempt.
+    faster_method = chosen_method = ""
     # It ended because a node will never take the request as it is. A part of it may be acceptable.
     is_rejected = False
     # Asked since the last pause.
@@ -245,7 +245,8 @@ class Effort:
 
     def method_for(self, node: Welcome) -> str:
         """An older release names no standing, and knows no faster method."""
-        return (node.standing and self.faster_method) or self.method
+        self.chosen_method = (node.standing and self.faster_method) or self.method
+        return self.chosen_method
 
     def doubt(self) -> None:
         """An earlier effort for the same action may have happened."""

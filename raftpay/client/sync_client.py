@@ -220,10 +220,12 @@ class Client:
         follow: bool = True,
         limit: int = PAGE_EVENTS,
         internal: bool = True,
+        rewinds: bool = False,
         **how: Unpack[How],
     ) -> Iterator[Change]:
         """Yield the ledger's events in order, and then wait for more. Continues on another node if one fails."""
-        return changes_of(partial(self.changes_page, limit=limit, internal=internal, **how), after, follow=follow)
+        fetch = partial(self.changes_page, limit=limit, internal=internal, rewinds=rewinds, **how)
+        return changes_of(fetch, after, follow=follow)
 
     post_transaction = _transacting(AsyncClient.post_transaction)
     void_transaction = _transacting(AsyncClient.void_transaction)

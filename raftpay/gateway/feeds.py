@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from raftpay.app.events import Encoder
@@ -37,8 +38,9 @@ class Events:
 
 
 class _Feed:
-    def __init__(self, client: AsyncClient, encoder: Encoder) -> None:
+    def __init__(self, client: AsyncClient, encoder: Encoder, *, rewinds: bool) -> None:
         self._client, self._encoder = client, encoder
+        self._page = partial(client.changes_page, rewinds=rewinds)
         self._loop = asyncio.get_running_loop()
         # What follows each cursor that the tail has passed: a page, from which event on.
         self._after: dict[str, tuple[Events, int]] = {}
@@ -58,10 +60,10 @@ class _Feed:
 
     async def _follow(self) -> None:
         try:
-            self._reach(await self._client.changes_page("end"))
+            self._reach(await self._page("end"))
             self._wake()
             while self._loop.time() - self._read_at < _LINGER_S:
-                page = await self._client.changes_page(self._end.cursor, wait_s=PULSE_S)
+                page = await self._page(self._end.cursor, wait_s=PULSE_S)
                 await self._keep(page)
                 self._reach(page)
                 self._wake()
@@ -121,7 +123,7 @@ class _Feed:
         return await asyncio.shield(task)
 
     async def _read_older(self, after: str) -> Events:
-        return await self._encoded(await self._client.changes_page(after))
+        return await self._encoded(await self._page(after))
 
     def _trim(self, after: str) -> None:
         """Only a page before the end is the same when it is read again."""
@@ -135,28 +137,28 @@ class _Feed:
 
 
 class Feeds:
-    """The feeds of one gateway, by client. One ends a while after its last reader."""
+    """The feeds of one gateway, by client and `rewinds`. One ends a while after its last reader."""
 
     def __init__(self) -> None:
-        self._feeds: dict[AsyncClient, _Feed] = {}
+        self._feeds: dict[tuple[AsyncClient, bool], _Feed] = {}
         self.is_ended = False
         self.encoder: Final = Encoder()
 
-    async def follow(self, client: AsyncClient, after: str) -> AsyncGenerator[Events]:
+    async def follow(self, client: AsyncClient, after: str, *, rewinds: bool = False) -> AsyncGenerator[Events]:
         """The events after a cursor or "start"; at the end none, every few seconds. Raises ClientError."""
         while not self.is_ended:
-            feed = self._feed(client)
+            feed = self._feed(client, rewinds=rewinds)
             events = await feed.read(after)
             yield events
             after = events.cursor
             if events.is_end:
                 await feed.wait_step(after)
 
-    def _feed(self, client: AsyncClient) -> _Feed:
-        feed = self._feeds.get(client)
+    def _feed(self, client: AsyncClient, *, rewinds: bool) -> _Feed:
+        feed = self._feeds.get(key := (client, rewinds))
         if feed is None or feed.tail.done():
-            feed = self._feeds[client] = _Feed(client, self.encoder)
-            feed.tail.add_done_callback(lambda _: self._feeds.get(client) is feed and self._feeds.pop(client))
+            feed = self._feeds[key] = _Feed(client, self.encoder, rewinds=rewinds)
+            feed.tail.add_done_callback(lambda _: self._feeds.get(key) is feed and self._feeds.pop(key))
         return feed
 
     def end(self) -> None:

@@ -4,6 +4,8 @@
 2. A place has the name of the first lineage that reached it. So an event that survives a loss keeps its cursor, and no
    other event ever gets that cursor.
 3. A cursor beyond the end of its lineage is lost, and its reader must rewind to that end.
+4. A cursor does not show whether its reader has handled later events. So 2 and 3 hold only for a reader that says it
+   rewinds. For any other, all places have the newest name, and a loss ends every cursor.
 """
 
 import re
@@ -59,9 +61,18 @@ class Lineages(Struct, frozen=True):
         """Whether its lineage is one of these."""
         return lineage_of(cursor) in self._names
 
+    @property
+    def newest(self) -> "Lineages":
+        """For a reader that does not rewind."""
+        return Lineages(self._names[-1])
+
+    def loss_after(self, cursor: str) -> Loss | None:
+        """The loss that ended the lineage of this cursor, if any did."""
+        return dict(zip(self._names, self.losses, strict=False)).get(lineage_of(cursor))
+
     def loss_of(self, cursor: str) -> Loss | None:
         """The loss that took the event of this cursor, if any did."""
-        loss = dict(zip(self._names, self.losses, strict=False)).get(lineage_of(cursor))
+        loss = self.loss_after(cursor)
         return loss if loss is not None and order_of(cursor) > order_of(loss.rewind_to) else None
 
     @property

@@ -218,7 +218,9 @@ class ChangesAfter(Question, frozen=True):
 
 
 class PackedAfter(ChangesAfter, frozen=True):
-    """The same."""
+    """The same. rewinds: the cursor of an event that has survived a loss stays valid."""
+
+    rewinds: bool = False
 
 
 class DigestAt(Request, frozen=True):

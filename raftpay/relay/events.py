@@ -55,7 +55,7 @@ class Event(Struct, gc=False):
         whole, after = msgspec.json.decode(self.body), cursor_before(self.cursor, self.kind)
         short = {key: whole[key] for key in _KEPT_IN_SHORT if key in whole}
         return msgspec.json.encode(
-            short | {"is_truncated": True, "after": after, "fetch": f"/v1/changes?after={after}&limit=1"}
+            short | {"is_truncated": True, "after": after, "fetch": f"/v1/changes?after={after}&limit=1&rewinds=true"}
         )
 
 

@@ -56,7 +56,7 @@ class Source:
             )
 
     async def page(self, after: str, *, limit: int = 1, wait_s: float = 0.0) -> ChangePage:
-        page = await patiently(partial(self.client.changes_page, after, limit=limit, wait_s=wait_s))
+        page = await patiently(partial(self.client.changes_page, after, limit=limit, wait_s=wait_s, rewinds=True))
         self.check_real(is_copy=page.is_copy)
         return page
 

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import CursorLost, NotCommitted, Rejected
-from raftpay.ledger import TIME_MAX, ChangePage, Ledger
-from raftpay.ledger.cursors import Lineages, Position, try_position
+from raftpay.ledger import TIME_MAX, ChangePage, Ledger, Loss
+from raftpay.ledger.cursors import Lineages, Position, lineage_of, order_of, try_position
 from raftpay.ledger.packed import PackedPage
 from raftpay.ledger.slices import Slices
 from raftpay.operations import ChangesAfter, PackedAfter
@@ -27,6 +27,24 @@ from raftpay.wire.rpc import encode_in_slices
 # Only a long chain makes a page so large that encoding it would hold up heartbeats.
 _ITEMS_AT_ONCE: Final = 1000
 _SINCE: Final = re.compile(r"@([0-9]{1,19})\Z")
+_UNOPENED: Final = "this ledger was restored, and nobody has opened it yet"
+
+
+def _valid(lineages: Lineages, asked: ChangesAfter) -> Lineages:
+    """Those whose cursors this reader may use."""
+    return lineages if isinstance(asked, PackedAfter) and asked.rewinds else lineages.newest
+
+
+def _lost(after: str, loss: Loss, valid: Lineages, since: int) -> CursorLost:
+    place = try_position(min(loss.rewind_to, after, key=order_of))
+    assert place is not None
+    rewind_to = f"{valid.cursor_at(place)}@{since}" if since else valid.cursor_at(place)
+    return CursorLost(
+        f"after: {after!r} is from before the ledger was restored. Undo the events that you have read with a "
+        f"sequence above {loss.sequence}, then continue after {rewind_to}",
+        rewind_to=rewind_to,
+        sequence=loss.sequence,
+    )
 
 
 def _position(ledger: Ledger, after: str, lineages: Lineages) -> Position | None:
@@ -48,13 +66,17 @@ def changes_after(
     lineages = epoch.lineages(founding_id, ledger.changes.start.row)
     # A restore that nobody has opened may still be given up: no reader should undo anything for it.
     losses = [loss for loss in lineages.losses if epoch.is_open or epoch.heir or loss.lineage != f"{founding_id:x}"]
+    valid = _valid(lineages, asked)
     if timed and not timed.start():
         position: Position | None = yield from ledger.changes.before(since)
     else:
-        position = _position(ledger, asked.after, lineages)
+        position = _position(ledger, asked.after, valid)
     if position is not None:
         make = ledger.changes.packed_page if isinstance(asked, PackedAfter) else ledger.changes.page
-        page = yield from make(position, limit=asked.limit, lineages=lineages, prefix=prefix, since=since)
+        page = yield from make(position, limit=asked.limit, lineages=valid, prefix=prefix, since=since)
+        if any(lineage_of(page.cursor) == loss.lineage for loss in valid.losses if loss not in losses):
+            # With that cursor, the reader would count as told of the loss.
+            raise NotCommitted(_UNOPENED)
         return replace(page, losses=losses, is_copy=epoch.is_copy)
     if after == "end":
         raise Rejected(
@@ -66,16 +88,8 @@ def changes_after(
         raise Rejected(
             f"after: found {after!r}, expected the cursor of a change, 'start', 'end' or '@NANOSECONDS'", field="after"
         )
-    if (loss := lineages.loss_of(after)) is not None:
-        if loss not in losses:
-            raise NotCommitted(f"this ledger was restored to before {after}, and nobody has opened it yet")
-        rewind_to = f"{loss.rewind_to}@{since}" if since else loss.rewind_to
-        raise CursorLost(
-            f"after: {after!r} was lost when the ledger was restored. Undo the events that you have read with a "
-            f"sequence above {loss.sequence}, then continue after {rewind_to}",
-            rewind_to=rewind_to,
-            sequence=loss.sequence,
-        )
+    if (loss := lineages.loss_of(after) if valid.knows(after) else lineages.loss_after(after)) is not None:
+        raise _lost(after, loss, valid, since) if loss in losses else NotCommitted(_UNOPENED)
     if asked.read == "local" and (lineages.knows(after) or not ledger.time):
         raise NotCommitted(f"this node has not come as far as {after} yet; ask another one")
     raise CursorLost(
@@ -108,7 +122,8 @@ class Tails:
 
     def submit(self, call: Call, asked: ChangesAfter) -> None:
         replica = self._replica
-        position = _position(replica.ledger, asked.after, replica.machine.epoch.lineages(replica.raft.founding_id))
+        valid = _valid(replica.machine.epoch.lineages(replica.raft.founding_id), asked)
+        position = _position(replica.ledger, asked.after, valid)
         if position is None:
             # This node may only be behind: it must be up to date before it calls a cursor lost.
             self._answer(call, asked if asked.read == "local" else replace(asked, read="linearizable"))

@@ -47,7 +47,7 @@ class Reader:
             limit, wait_s = (QUERY_LIMIT_MAX, 0.0) if is_last else (rng.choice(LIMITS), rng.choice(WAITS_S))
             try:
                 page = await self.program.client.changes_page(
-                    self._mirror.cursor, limit=limit, wait_s=wait_s, deadline_s=rng.choice(DEADLINES_S)
+                    self._mirror.cursor, limit=limit, wait_s=wait_s, rewinds=True, deadline_s=rng.choice(DEADLINES_S)
                 )
             except CursorLost as error:
                 self._rewind(error)

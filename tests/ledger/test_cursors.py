@@ -13,7 +13,7 @@ from raftpay.ledger import Command, CreateTransfers, Ledger
 from raftpay.ledger.cursors import Position
 from raftpay.ledger.slices import at_once
 from raftpay.local.ports import free_pairs
-from raftpay.operations import ChangesAfter
+from raftpay.operations import ChangesAfter, PackedAfter
 from raftpay.recovery.restoring import begin_with
 from raftpay.recovery.survivors import survey, surviving_books
 from raftpay.replica.epochs import Epoch, Turn, advance, encode_turn
@@ -35,7 +35,9 @@ class Site:
         return Site(self.paid[:kept] + later, replace(epoch, is_open=True), self.founding + 1)
 
     def page(self, after):
-        return at_once(changes_after(self.ledger, ChangesAfter(after), self.epoch, self.founding))
+        asked = PackedAfter(after, rewinds=True)
+        page = at_once(changes_after(self.ledger, asked, self.epoch, self.founding))
+        return page.unpacked()
 
     def read(self, after="start"):
         page = self.page(after)
@@ -72,6 +74,35 @@ def test_a_copy_and_the_restore_of_an_older_release_share_no_cursor_with_their_o
 
     assert other.lost(first.read()[0].cursor) == first.lost(other.read()[0].cursor) == ("", 0)
     assert other.restored(3, "d").page("end").is_copy == ("is_copy" in how)
+
+
+@pytest.mark.parametrize("asking", [ChangesAfter, PackedAfter])
+@pytest.mark.parametrize("saved", range(1, 8))
+def test_a_reader_that_does_not_rewind_is_told_of_a_loss_wherever_it_has_saved(asking, saved):
+    """It may have handled more than it has saved, and skip repeats by their sequence."""
+    first = Site("abcd")
+    last = first.restored(2, "efg").restored(4, "hi")
+
+    def read(after):
+        """By the cursor of each event, and not that of the page."""
+        page = at_once(changes_after(last.ledger, asking(after, 1), last.epoch, last.founding))
+        return [change.sequence for change in page.items] + (read(page.items[-1].cursor) if page.items else [])
+
+    with pytest.raises(CursorLost) as caught:
+        read(first.read()[saved - 1].cursor)
+
+    assert (caught.value.sequence, read(caught.value.rewind_to)) == (5, [*range(min(saved, 5) + 1, 10)])
+    assert read("start") == [*range(1, 10)]
+
+
+def test_no_reader_passes_a_loss_before_it_can_be_told():
+    """After lost quorum, the entries in doubt are there already."""
+    first = Site("ab")
+    second = first.restored(1, "b")
+    second.epoch = replace(second.epoch, is_open=False)
+
+    with pytest.raises(NotCommitted, match="nobody has opened"):
+        second.read(first.read()[0].cursor)
 
 
 def test_nobody_rewinds_for_a_restore_that_is_not_open():

@@ -25,14 +25,18 @@ async def verdicts(cluster):
 
 def check_readers(both, kept, lost):
     words = ["tail", "--json", "--no-follow", *(f"--address={address}" for address in both), "--after"]
-    assert raftpay(*words, lost.cursor).exit_code == 1
     for cursor in (kept.cursor, lost.cursor):
+        assert raftpay(*words, cursor).exit_code == 1
         rewound, opened, *_ = map(json.loads, raftpay(*words, cursor, "--rewind").stdout.splitlines())
         assert (rewound["kind"], rewound["sequence"], opened["sequence"]) == ("ledger.rewound", 3, 4)
     with in_thread(Options(both)) as web:
         for path in ("changes", "changes/stream"):
-            gone = web("GET", f"/v1/{path}?after={lost.cursor}")
+            gone = web("GET", f"/v1/{path}?after={lost.cursor}&rewinds=true")
             assert (gone.status, gone["rewind_to"], gone["sequence"]) == (410, kept.cursor, 3)
+            gone = web("GET", f"/v1/{path}?after={kept.cursor}")
+            assert (gone.status, gone["sequence"]) == (410, 3)
+        for after in (gone["rewind_to"], f"{kept.cursor}&rewinds=true"):
+            assert web.get(f"/v1/changes?after={after}")["items"][0]["sequence"] == 4
 
 
 @pytest.mark.long
@@ -59,8 +63,9 @@ def test_only_the_promoted_site_answers_and_its_readers_rewind(run_cluster, tmp_
                 await client.changes_page(lost.cursor, address=address)
             assert await client.lookup_transfers(["kept"], address=address, read="local") != [None]
         with pytest.raises(CursorLost) as told:
-            await client.changes_page(lost.cursor)
+            await client.changes_page(lost.cursor, rewinds=True)
         assert (told.value.rewind_to, told.value.sequence) == (kept.cursor, 3)
+        assert kept in [change async for change in client.changes(follow=False, rewinds=True)]
         await until(lambda: client.known.clusters._replaced)
         await doctor.examine()
         assert {node.status.founding_id for node in doctor.nodes} == {heir.raft.founding_id}

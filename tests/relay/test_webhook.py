@@ -23,7 +23,8 @@ def test_only_an_event_that_cannot_fit_goes_in_its_short_form(tmp_path, keys):
                 await send_all(to, events)
 
         assert [one["sequence"] for one in shop.taken] == list(range(1, 31))
-        assert [one["fetch"] for one in shop.taken if "more" not in one] == ["/v1/changes?after=ab-16-2&limit=1"]
+        fetched = [one["fetch"] for one in shop.taken if "more" not in one]
+        assert fetched == ["/v1/changes?after=ab-16-2&limit=1&rewinds=true"]
         assert all(len(body) <= 5000 for _, body in shop.requests) == ("bytes_max" in keys)
         assert (len(shop.requests) < 15) == ("batch" in keys)
 

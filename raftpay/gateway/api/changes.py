@@ -26,6 +26,10 @@ _SILENCE_S_MAX: Final = 10.0
 
 After = Annotated[str, Meta(max_length=200, description="A cursor, `start` or `end`.", examples=["start"])]
 Internal = Annotated[bool, Meta(description="False leaves out the events that have `is_internal`.")]
+Rewinds = Annotated[
+    bool,
+    Meta(description="Events that survive a restore keep their cursors. Only if you never act beyond `after`."),
+]
 
 
 class ChangesAfter(Asked, frozen=True):
@@ -33,11 +37,13 @@ class ChangesAfter(Asked, frozen=True):
     wait: Annotated[int, Meta(ge=0, le=60, description="If there is no event yet, wait up to so many seconds.")] = 0
     limit: Limit = 100
     internal: Internal = True
+    rewinds: Rewinds = False
 
 
 class StreamAfter(Asked, frozen=True):
     after: After = "start"
     internal: Internal = True
+    rewinds: Rewinds = False
 
 
 class Changes(Struct):
@@ -50,15 +56,17 @@ class Changes(Struct):
 async def list_changes(call: Call, query: ChangesAfter) -> Changes:
     """Read the ledger's events in order.
 
-    A page never ends inside a transaction, so it may exceed `limit`. The cursor of an event that a restore has lost
-    gives 410, with `rewind_to` and `sequence`. A wait may end early, with no items: after 50 s, or as the operator has
-    set it, and when the gateway stops.
+    A page never ends inside a transaction, so it may exceed `limit`. A cursor from before a restore gives 410, with
+    `rewind_to` and `sequence`; with `rewinds`, only that of a lost event does. A wait may end early, with no items: if
+    the operator has set a limit, and when the gateway stops.
     """
     clock = asyncio.get_running_loop().time
     after, ends_s = query.after, clock() + min(query.wait, call.limits.wait_s_max)
     while True:
         wait_s = max(0.0, min(ends_s - clock(), PULSE_S))
-        page = await call.client.changes_page(after, wait_s=wait_s, limit=query.limit, internal=query.internal)
+        page = await call.client.changes_page(
+            after, wait_s=wait_s, limit=query.limit, internal=query.internal, rewinds=query.rewinds
+        )
         if page.items or clock() >= ends_s or call.feeds.is_ended or call.request.transport is None:
             break
         after = page.cursor
@@ -77,8 +85,8 @@ async def stream_changes(call: Call, query: StreamAfter) -> web.StreamResponse:
     after = call.request.headers.get("Last-Event-ID") or query.after
     if after == "end":
         # So that nothing is missed that happens after the reply has begun.
-        after = (await call.client.changes_page(after)).cursor
-    async with contextlib.aclosing(call.feeds.follow(call.client, after)) as pages:
+        after = (await call.client.changes_page(after, rewinds=query.rewinds)).cursor
+    async with contextlib.aclosing(call.feeds.follow(call.client, after, rewinds=query.rewinds)) as pages:
         # A wrong cursor gets a status.
         first = await anext(pages, Events((), (), after, is_end=True))
         with contextlib.suppress(ConnectionError):
