@@ -1,5 +1,7 @@
 """A query costs what it returns: a hundred times the history takes at most three times the reads."""
 
+from datetime import date
+
 import pytest
 
 from raftpay.archive.archive import Archive
@@ -7,15 +9,19 @@ from raftpay.archive.history import SealedFiles
 from raftpay.ledger import (
     Account,
     AccountQuery,
+    BalancesQuery,
     Command,
     CreateAccounts,
     CreateTransactions,
     CreateTransfers,
+    HoldsQuery,
     Ledger,
     Transaction,
     Transfer,
     TransferQuery,
+    ValueQuery,
 )
+from raftpay.ledger.reports import PART_WORK_MAX
 from raftpay.ledger.slices import at_once
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.transfers import PENDING, POST
@@ -23,9 +29,10 @@ from raftpay.storage.sim_disk import SimDisk
 from tests.archive.histories import PLAIN, run
 
 SIZES = WindowSizes(block_entries=2, segment_entries=2)
-# Segment n is of the time n * STEP.
-STEP = 1000
+# Segment n is of the time n * STEP, which is day n.
+STEP = 86_400 * 10**9
 PERIOD = {"time_from": 8 * STEP, "time_to": 12 * STEP - 1}
+QUIET = ValueQuery("quiet")
 # Each with the number of items that it must return.
 QUERIES = {
     "the last 20": (20, lambda it: it.account_transfers(AccountQuery("busy", limit=20, newest_first=True)).items),
@@ -43,19 +50,32 @@ QUERIES = {
     "a reference": (1, lambda it: it.query_transfers(TransferQuery(reference="rent")).items),
     "metadata": (1, lambda it: it.query_transfers(TransferQuery(metadata={"order": "17"})).items),
     "all of a period": (8, lambda it: it.query_transfers(TransferQuery(**PERIOD)).items),
+    "a payment's story": (2, lambda it: at_once(it.queries.related_transfers("post"))),
+    "open holds": (1, lambda it: it.open_holds(HoldsQuery("lender")).items),
+    "a statement by value date": (3, lambda it: at_once(it.queries.value_transfers(QUIET, it.transfer_count)).items),
+    "a past sum": (1, lambda it: summed(it, BalancesQuery(account_id="busy", at=9 * STEP))),
+    "a sum by value date": (1, lambda it: summed(it, BalancesQuery(account_id="busy", value_date=date(1970, 1, 10)))),
+    "events since a time": (1, lambda it: [at_once(it.changes.before(9 * STEP)).row]),
 }
 FIRST = [
-    CreateAccounts([Account(name, "EUR") for name in ("unused", "busy", "shop", "quiet")]),
+    CreateAccounts([Account(name, "EUR") for name in ("unused", "busy", "shop", "quiet", "lender")]),
     CreateTransfers(
         [
             Transfer("paid", "shop", "quiet", 1, reference="rent", metadata={"order": "17"}),
             Transfer("hold", "shop", "quiet", 1, flags=PENDING),
             Transfer("post", "", "", None, flags=POST, target_id="hold"),
+            Transfer("open", "lender", "shop", 1, flags=PENDING),
             Transfer("refused", "shop", "nobody", 1),
         ]
     ),
     CreateTransactions([Transaction("sale", [Transfer("", "shop", "quiet", 1)])]),
 ]
+
+
+def summed(ledger, query):
+    part = ledger.queries.summing(query, ledger.changes.extent, ("", ""))
+    assert at_once(part.run(None, PART_WORK_MAX)) is None
+    return part.sums.lines()
 
 
 def grow(ledger, archive, segments):
