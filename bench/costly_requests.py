@@ -117,7 +117,7 @@ CASES: Final = [
     Case("set_unit", "", lambda: [_id().upper(), 18]),
     Case("add_access", "", lambda: [_id(), "payer", bytes(32), "x" * 64]),
     Case("remove_access", "", lambda: [_id()]),
-    _shop("report_relay", "", lambda: [_report(_id())]),
+    Case("report_relay", "", lambda: [_report(_id())]),
     Case("steer_relay", "", lambda: ["resume", "first"]),
     # To succeed, these would change the members or the leader, or need a loss. They go as far as their refusal.
     Case("add_member", "", lambda: ["n1", "127.0.0.1:1", "127.0.0.1:2"], "invalid"),

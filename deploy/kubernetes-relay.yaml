@@ -1,5 +1,5 @@
 # Two relays for the cluster of kubernetes.yaml (docs/guides/relay.md): one sends, and the other stands by.
-# Begin relay.toml with `positions = "/var/lib/raftpay-relay"`, make a token of the role `reader`, and run:
+# Begin relay.toml with `positions = "/var/lib/raftpay-relay"`, add a token `--role reader --with relay`, and run:
 #   kubectl create secret generic raftpay-relay --from-file=relay.toml --from-file=relay.token \
 #     --from-file=tls/nodes-ca.crt --from-file=shop.secret
 # These pods have no disk, so all nodes must run 0.4 or later: older ones keep no positions. To move a relay here, first

@@ -59,7 +59,8 @@ def list_access(settings: Settings) -> int:
     "extra",
     type=click.Choice(get_args(ExtraRight)),
     multiple=True,
-    help="Add a right to a payer for all accounts: to send transfers that no limit or freeze declines (force).",
+    help="Add a right. force, for a payer for all accounts: to send transfers that no limit or freeze declines. relay, "
+    "for a reader: to keep a relay's positions in the cluster.",
 )
 @click.option(
     "--output",
@@ -96,7 +97,9 @@ def add(
         )
     if without and (role != "payer" or not accounts):
         raise click.UsageError("--without needs --role payer and --accounts")
-    if extra and (role != "payer" or accounts):
+    if "relay" in extra and role != "reader":
+        raise click.UsageError("--with relay needs --role reader")
+    if "force" in extra and (role != "payer" or accounts):
         raise click.UsageError("--with force needs --role payer without --accounts: a forced debit can make money")
     token = new_token(name)
     value = {"name": name, "role": role, "token": token}

@@ -75,9 +75,10 @@ def _client(settings: Settings) -> AsyncClient:
 def run(settings: Settings, file: Path, metrics: str | None, allow_copy: bool) -> int:
     """Run a relay for the endpoints in FILE.
 
-    It needs the role `reader`, keeps its positions in the cluster, and retries for ever. A second relay with the same
-    file and token stands by. SIGHUP reloads secrets and certificates. SIGTERM or Ctrl-C stops it once the requests in
-    flight are answered. It exits with 1 if its token is refused, or if no endpoint can go on after a restore.
+    It needs the role `reader`, and retries for ever. If its token was added `--with relay`, the cluster keeps its
+    positions, and a second relay with the same file and token stands by. SIGHUP reloads secrets and certificates.
+    SIGTERM or Ctrl-C stops it once the requests in flight are answered. It exits with 1 if its token is refused, or if
+    no endpoint can go on after a restore.
     """
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     configured = endpoints.load(file)
@@ -117,7 +118,7 @@ def status(settings: Settings) -> int:
 
 def _shown(found: list[EndpointInfo]) -> Iterator[Table | str]:
     if not found:
-        yield "No relay has reported to this cluster. Relays do once they and all nodes are upgraded."
+        yield "No relay has reported to this cluster. That needs a token added `--with relay`, and all nodes upgraded."
         return
     names = {one.id: one.name if sum(other.name == one.name for other in found) == 1 else one.id for one in found}
     numbers = "events behind", "lag", "reported"

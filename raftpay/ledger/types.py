@@ -48,8 +48,8 @@ ACTS: Final = "raftpay acts"
 Unsigned = Annotated[int, Meta(ge=0)]
 # What can be withheld from a limited payer: to end holds in its favour, and to change the metadata of its accounts.
 Right = Literal["capture", "metadata"]
-# What a payer for all accounts has only if it is granted: to send FORCED transfers.
-ExtraRight = Literal["force"]
+# What no role includes: FORCED transfers, for a payer for all accounts; storing a relay's positions, for a reader.
+ExtraRight = Literal["force", "relay"]
 
 
 class AccountFlag(IntFlag):

@@ -317,7 +317,7 @@ class NewAccess(Request, frozen=True):
 
 
 class NarrowAccess(NewAccess, frozen=True):
-    """without: the rights to withhold from a limited payer. extra: those to add to a payer for all accounts.
+    """without: the rights to withhold from a limited payer. extra: those to add to the role.
 
     Nodes of 0.3.0 reject these fields, even if they are empty.
     """
@@ -518,7 +518,7 @@ class Operations:
         "Sends the lineage that the client knows, and returns that of this ledger. If they differ, writes on this "
         "connection are refused (`restored`).",
     )
-    report_relay = Write(OfRelay, RelayReply, Role.READER, "Stores a relay's own position and lease.", look_at=None)
+    report_relay = Write(OfRelay, RelayReply, Role.READER, "Stores a relay's position, with that right.", look_at=None)
     steer_relay = Write(RelayAct, str, Role.ADMIN, "Steers a relay's endpoint.", look_at="`raftpay relay status`")
     list_access = Query(Question, list[AccessInfo], Role.ADMIN, "The access list.")
     add_access = Write(

@@ -9,7 +9,7 @@ LEASE_S: Final = 20.0
 WORD_LENGTH_MAX: Final = 100
 ERROR_LENGTH_MAX: Final = 300
 
-# Any reader may report these, and operators see them in terminals: so they are printable ASCII.
+# Relays report these, and operators see them in terminals: so they are printable ASCII.
 Word = Annotated[str, Meta(pattern=r"^[!-~]*\Z", max_length=WORD_LENGTH_MAX)]
 Sentence = Annotated[str, Meta(pattern=r"^[ -~]*\Z", max_length=ERROR_LENGTH_MAX)]
 Nanoseconds = Annotated[int, Meta(ge=0, le=2**63 - 1)]
@@ -76,7 +76,7 @@ class RelayRecord(Struct, frozen=True):
 
 
 class RelayReply(Struct, frozen=True):
-    """lineage: of the ledger. is_kept: False if the cluster cannot store this endpoint, or not yet.
+    """lineage: of the ledger. is_kept: False if the cluster does not store this endpoint, or not yet.
 
     namesake: if there is no record, that of the same endpoint with another token or another target.
     """

@@ -126,7 +126,10 @@ class Follower:
             await self._halt()
             self._orders, self.delivery.not_before = orders, -math.inf
         if position.is_mine and position.progress.cursor:
-            alone = "following; the cluster cannot keep this position, so run only one relay"
+            alone = (
+                "following; the cluster cannot keep this position, so run only one relay. It needs a token that was "
+                "added `--with relay`, and all nodes upgraded"
+            )
             self._become("following" if position.reply.is_kept else alone, after=position.progress.cursor)
         elif record is None:
             await self._begin()
@@ -216,20 +219,26 @@ class Follower:
         cursor, told = page.cursor if cursor == "end" else cursor, told or _lineage_of(page)
         names = [loss.lineage for loss in page.losses]
         for loss in page.losses[names.index(told) + 1 if told in names else 0 :]:
-            await self._announce(Event.rewound(loss), loss.sequence)
-            cursor = min(cursor, loss.rewind_to, key=order_of)
+            await self._announce(
+                Event.rewound(loss), loss.sequence, cursor := min(cursor, loss.rewind_to, key=order_of)
+            )
             progress.cursor, progress.lineage = cursor, loss.lineage
         progress.cursor, progress.lineage = cursor, _lineage_of(page)
 
-    async def _announce(self, event: Event, sequence: int) -> None:
+    async def _announce(self, event: Event, sequence: int, after: str) -> None:
+        """after: where the endpoint goes on."""
         if event.cursor in self._orders.skips:
             return
         self.position.progress.waiting_since = event.time
         if not self._endpoint.rewinds:
+            then = f"run `raftpay relay skip {self.name} {event.cursor}`"
+            if not self.position.reply.is_kept:
+                # In the new lineage, so that it differs from what the file says now.
+                place = f"{lineage_of(event.cursor)}-{after.partition('-')[2]}" if order_of(after) else "@0"
+                then = f"write {place} into its position file"
             why = (
                 f"the ledger was restored: the receiver must undo its events after sequence {sequence}. If it handles "
-                f"ledger.rewound, set rewinds = true. Otherwise undo them by hand, then run `raftpay relay skip "
-                f"{self.name} {event.cursor}`"
+                f"ledger.rewound, set rewinds = true. Otherwise undo them by hand, then {then}"
             )
             self.delivery.fail(event, why)
             raise CursorLost(why)

@@ -124,7 +124,9 @@ class Acts:
             raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
         if asked.without and not (accounts and asked.role is Role.PAYER):
             raise ProtocolError("without: rights can be withheld only from a payer that is limited to some accounts")
-        if asked.extra and (accounts or asked.role is not Role.PAYER):
+        if "relay" in asked.extra and asked.role is not Role.READER:
+            raise ProtocolError("extra: only a reader can get the right to store a relay's positions")
+        if "force" in asked.extra and (accounts or asked.role is not Role.PAYER):
             raise ProtocolError("extra: only a payer for all accounts can get the right to force, which can make money")
         entry = Access(asked.name, role, asked.token, accounts).without(*asked.without).with_extra(*asked.extra)
         what = " without ".join((f"add_access {asked.name} {role} {accounts}".rstrip(), *entry.withheld))

@@ -89,6 +89,12 @@ def may_force(caller: Caller, access: Mapping[str, Access]) -> bool:
     return caller.operations == LOCAL.operations if entry is None else "force" in entry.extra
 
 
+def may_relay(caller: Caller, access: Mapping[str, Access]) -> bool:
+    """Whether it may store a relay's positions. That writes to the log and raises alerts, which no reader may."""
+    entry = access.get(caller.name)
+    return caller.operations == LOCAL.operations if entry is None else "relay" in entry.extra
+
+
 def bearer(token: str, access: Mapping[str, Access]) -> Caller | None:
     """Whose token it is; None if it is nobody's, or was taken back."""
     entry = access.get(token.partition(".")[0])

@@ -1,6 +1,6 @@
 """Keeps a setting for each endpoint of a relay: its position, the relay that serves it, and what operators ask of it.
 
-1. The key has the caller's name, so no reader can move the position of another.
+1. Storing takes a right of its own. The key has the caller's name, so none can move the position of another.
 2. A report is also a lease. Another relay gets it once it has ended, and only if that relay has seen the last position.
 3. Reports leave no event. What an admin orders is a logged act.
 """
@@ -21,6 +21,7 @@ from raftpay.ledger.types import SETTINGS_VERSION, Act, SetSetting
 from raftpay.operations import RelayAct
 from raftpay.operations.relays import LEASE_S, EndpointInfo, RelayOrders, RelayRecord, RelayReply, RelayReport
 from raftpay.replica.replica import Replica
+from raftpay.service.callers import may_relay
 from raftpay.service.calls import UNAVAILABLE, Call, StandIn
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.requests import check_act
@@ -119,7 +120,10 @@ class Relays:
             namesake = None if record else self._namesake(call, asked)
             return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake)
 
-        if self._replica.raft.command_version < SETTINGS_VERSION or (found is None and self._is_full(owner)):
+        may_store = self._replica.raft.command_version >= SETTINGS_VERSION and may_relay(
+            call.caller, self._ledger.access
+        )
+        if not may_store or (found is None and self._is_full(owner)):
             call.answer(reply(is_kept=False))
         elif asked.progress is None or (found and not _may_write(asked, found)):
             call.answer(reply())

@@ -1,6 +1,7 @@
 """Relays and nodes in one process: positions, leases and losses."""
 
 import asyncio
+import re
 import shutil
 
 import pytest
@@ -21,7 +22,7 @@ from tests.relay.neighbours import Receiver, configured, ids_of, pay, relaying, 
 
 
 async def reader(ledger, name, **limits):
-    return await ledger.bearer(await ledger.admin.add_access(name, Role.READER, **limits))
+    return await ledger.bearer(await ledger.admin.add_access(name, Role.READER, extra=["relay"], **limits))
 
 
 async def listed(ledger, client=None):
@@ -111,6 +112,22 @@ def test_only_its_own_token_moves_a_position_and_only_with_the_lease(tmp_path, m
     run_scenario(scenario)
 
 
+def test_a_token_without_the_right_writes_nothing_and_its_relay_uses_the_folder(tmp_path):
+    async def scenario():
+        async with with_shop(tmp_path) as ledger, Receiver() as shop:  # noqa: SIM117
+            async with await ledger.bearer(await ledger.admin.add_access("plain", Role.READER)) as plain:
+                for id_ in ("t1", "t2"):
+                    await pay(ledger.admin, id_)
+                    async with relaying(plain, tmp_path / "relay", shop.table()):
+                        await shop.wait(id_)
+
+                assert (shop.ids, await listed(ledger)) == (["funds", "t1", "t2"], [])
+                with pytest.raises(Rejected, match="only a reader"):
+                    await ledger.admin.add_access("other", Role.PAYER, extra=["relay"])
+
+    run_scenario(scenario)
+
+
 def test_a_limited_token_and_the_filter_leave_events_out(tmp_path):
     async def scenario():
         async with with_shop(tmp_path) as ledger, Receiver() as every, Receiver() as some, Receiver() as own:
@@ -189,6 +206,7 @@ def test_after_a_loss_a_receiver_rewinds_or_gets_nothing_and_a_copy_is_mute(run_
                     await moves.wait("new")
                 assert ids_of(stays.kept) == ids_of(moves.kept) == ["safe", "lost-2", "new"]
                 await stops_until_told(new, plain, tmp_path)
+                await stops_until_its_file_is_edited(new, tmp_path / "f", monkeypatch)
             await sends_only_if_told(copy, moves, moving, tmp_path / "test")
 
     run_scenario(scenario)
@@ -207,6 +225,21 @@ async def stops_until_told(cluster, plain, folder):
         async with relaying(client, folder / "p1", plain.table()):
             await plain.wait("new")
     assert plain.ids[-2:] == ["lost-2", "new"]
+
+
+async def stops_until_its_file_is_edited(cluster, folder, monkeypatch):
+    """Without the right to store positions. Its own has survived, but its receiver may have got further."""
+    async with AsyncClient(cluster.config.client_addresses) as client, Receiver() as shop:
+        (file := folder / "relay-positions/webhook.shop").parent.mkdir(parents=True)
+        file.write_text((await client.changes_page(rewinds=True)).items[1].cursor)
+        with monkeypatch.context() as patch:
+            patch.setattr("raftpay.service.relays.may_relay", lambda *_: False)
+            with pytest.raises(CursorLost, match="after sequence 3") as told:
+                await Relay(client, configured(folder, shop.table()), folder).run()
+            file.write_text(re.search(r"write (\S+) into", told.value.args[0])[1])
+            async with relaying(client, folder, shop.table()):
+                await shop.wait("new")
+        assert shop.ids == ["safe", "lost-2", "new"]
 
 
 async def sends_only_if_told(copy, receiver, text, folder):

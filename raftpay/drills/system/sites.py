@@ -241,7 +241,7 @@ class Sites:
         first.run("account load", accounts)
         token = self.grant(SHOP, "--role=payer", f"--accounts={SHOP}:")
         # A bulk is not to become webhooks.
-        self.grant("relay", "--role=reader", *([f"--accounts={SHOP}:"] if times else []))
+        self.grant("relay", "--role=reader", "--with=relay", *([f"--accounts={SHOP}:"] if times else []))
         self.start_programs(first)
         # A new endpoint begins at the end of the ledger, so nobody may pay before.
         self.wait_sending()

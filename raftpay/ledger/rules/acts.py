@@ -53,10 +53,10 @@ def withhold_later_rights(books: Books) -> None:
 
 def _set_access(books: Books, entry: Access) -> None:
     books.access[entry.name] = entry
-    if entry.extra:
+    if "force" in entry.extra:
         books.use_cards()
-    if entry.withheld:
-        # With a setting there is no way back to a version whose nodes would not withhold it.
+    if entry.withheld or "relay" in entry.extra:
+        # With a setting there is no way back to a version whose nodes would misread the role.
         books.settings.put("access/withholds", b"yes")
 
 
