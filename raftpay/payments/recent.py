@@ -15,7 +15,7 @@ from raftpay.ledger import AccountQuery, TransferRecord
 from raftpay.payments.ids import digest
 from raftpay.payments.register import ASKED_AT_A_TIME, DAY_NS, DAYS, FILES, Register, Run, before_payments, run_of
 from raftpay.payments.sketch import Sketch
-from raftpay.payments.teller import Teller, question
+from raftpay.payments.teller import Teller, question, status_of
 
 _RECORD: Final = re.compile(r"(run|through|done|file):([0-9a-f]{32}):([0-9]+)(:sketch)?").fullmatch
 _TURN: Final = re.compile(r"like:([0-9]+):0{16}([0-9]{8})").fullmatch
@@ -32,7 +32,7 @@ async def paid_with(client: AsyncClient, ids: Sequence[str], deadline_s: float) 
     """The payment that each id stands for, also if it was refused at first and made by a retry."""
     with before_payments():
         found = list(await client.lookup_transfers(ids))
-        places = [place for place, record in enumerate(found) if record is None or record.pending_status == "expired"]
+        places = [place for place, record in enumerate(found) if record is None or status_of(record) == "expired"]
         if places:
             _, living = await Teller(client).pay([question(ids[place]) for place in places], deadline_s=deadline_s)
             for place, record in zip(places, await client.lookup_transfers(living), strict=True):
@@ -114,4 +114,4 @@ class Recent:
         for run in versions:
             async for ids in self.register.ids(run):
                 found = await paid_with(self.client, ids, self.deadline_s)
-                yield [record for record in found if record and record.pending_status not in ("expired", "voided")]
+                yield [record for record in found if record and status_of(record) not in ("expired", "voided")]

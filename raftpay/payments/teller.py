@@ -58,6 +58,11 @@ def question(transfer_id: str) -> Transfer:
     return Transfer(transfer_id, FILES, RUNS, None)
 
 
+def status_of(hold: TransferRecord) -> str:
+    """One that was captured in part has paid its line, however the rest of it has ended."""
+    return "posted" if hold.captured else hold.pending_status
+
+
 def is_same_payment(paid: TransferRecord, line: Transfer) -> bool:
     return (paid.debit_account, paid.credit_account, paid.amount) == (
         line.debit_account,
@@ -143,8 +148,8 @@ class Teller:
     def _second_look(self, record: TransferRecord, number: int) -> int:
         if record.debit_account == FILES and number != _EXISTS:
             return int(Strange.REPLACED)
-        if record.pending_status == "expired":
+        if status_of(record) == "expired":
             return int(CreateTransferResult.PENDING_TRANSFER_EXPIRED)
-        if record.pending_status == "voided":
+        if status_of(record) == "voided":
             return int(CreateTransferResult.PENDING_TRANSFER_ALREADY_VOIDED)
         return int(Strange.PAID_BY_ANOTHER_FILE) if record.timestamp < self._since else number

@@ -552,6 +552,20 @@ def test_a_reservation_that_was_voided_is_not_called_paid(office: Office, flags:
     assert [row[:3] for row in office.report()] == [["3", hold, "pending_transfer_already_voided"]]
 
 
+@pytest.mark.parametrize("is_voided", [False, True], ids=["expired", "voided"])
+def test_a_reservation_that_was_captured_in_part_is_not_made_again(office: Office, is_voided: bool) -> None:
+    office.pay("debit_account,credit_account,amount,currency,pending,timeout_s\nfirm,ann,7,EUR,true,60\n")
+    hold = office.node.created[-1]
+    part = Transfer("p", "", "", 600, flags=TransferFlag.POST_PENDING | TransferFlag.KEEP_REST, target_id=hold)
+    void = Transfer("v", "", "", None, flags=TransferFlag.VOID_PENDING, target_id=hold)
+    office.apply(CreateTransfers([part, void] if is_voided else [part]))
+    office.node.ahead_ns = DAY_NS
+
+    assert office.pay(None, "--retry-refused") == 0
+    assert office.node.ledger.pending_count == 0
+    assert office.pay() == 6
+
+
 def test_a_full_disk_at_the_report_stops_no_payment(office: Office) -> None:
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
 
