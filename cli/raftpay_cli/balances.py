@@ -31,6 +31,7 @@ _TABLE_GROUPS_MAX = 1000
 )
 @click.option("--at", metavar="DATE", help="A past instant, or the end of a day. UTC if no zone is given.")
 @by_option
+@click.option("--position", default="", help="From the --json of an earlier answer: read the same state of the ledger.")
 @click.option(
     "--format",
     "form",
@@ -40,7 +41,7 @@ _TABLE_GROUPS_MAX = 1000
     help=f"text shows the first {_TABLE_GROUPS_MAX:,} groups; csv and --json have all.",
 )
 @pass_settings
-def balances(settings: Settings, prefix: str, depth: int, at: str | None, *, by: str, form: str) -> int:
+def balances(settings: Settings, prefix: str, depth: int, at: str | None, *, by: str, position: str, form: str) -> int:
     """Sum the accounts whose ids begin with PREFIX, or all, at one instant.
 
     \b
@@ -53,7 +54,7 @@ def balances(settings: Settings, prefix: str, depth: int, at: str | None, *, by:
         raise click.UsageError(f"--json and --format {form} cannot be combined")
     limit = None if settings.is_json or form == "csv" else _TABLE_GROUPS_MAX
     with as_options():
-        query = sums_as_of(BalancesQuery(prefix, depth, limit=limit), at, by_value=by == "value")
+        query = sums_as_of(BalancesQuery(prefix, depth, position=position, limit=limit), at, by_value=by == "value")
     with open_client(settings, follows_switch=True) as client:
         sheet = client.balances(query)
     if form == "csv":

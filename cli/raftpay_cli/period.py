@@ -73,8 +73,8 @@ def set_offset(settings: Settings, offset: str) -> int:
     It decides the value date of transfers that have none, past ones too. Closing the first period fixes it. Needs the
     role controller.
     """
-    if (found := re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", offset)) is None:
-        raise click.BadParameter(f"found {offset!r}, expected one like +01:00 or -05:00", param_hint="OFFSET")
+    if (found := re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", offset)) is None or offset[1:] > "14:00":
+        raise click.BadParameter(f"found {offset!r}, expected -14:00 to +14:00, such as +01:00", param_hint="OFFSET")
     with open_client(settings, follows_switch=True) as client:
         client.set_day_offset(int(f"{found[1]}1") * (60 * int(found[2]) + int(found[3])))
         settings.settle(f"Days end at midnight UTC{offset}.")

@@ -6,6 +6,7 @@ Printed while it is read, a page at a time, so that no table has to be measured 
 import io
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import takewhile
 from typing import Any, Final
 
@@ -68,6 +69,8 @@ def statement(settings: Settings, account_id: str, begin: str | None, end: str |
             offset_minutes = client.period().offset_minutes
             with as_options():
                 asked = Period.by_value(begin, end, offset_minutes)
+        elif form == "camt.053":
+            asked = replace(asked, offset_minutes=client.period().offset_minutes)
         found = Statement(client, account, asked)
         if settings.is_json:
             _write_json(found, asked)

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from raftpay.errors import Rejected
 from raftpay.ledger import TIME_MAX, BalancesQuery, TransferRecord
+from raftpay.ledger.days import Calendar, date_of
 from raftpay.times import Time, parse_time, zone_of
 
 
@@ -18,12 +19,14 @@ class Period:
 
     zones: in which its two ends were given.
     days: the first and the last value date, each None for no bound; None for a period of booking times.
+    offset_minutes: of the ledger's days, where they are needed.
     """
 
     first: int = 0
     last: int = TIME_MAX
     zones: tuple[tzinfo, tzinfo] = field(default=(UTC, UTC), compare=False)
     days: tuple[date | None, date | None] | None = None
+    offset_minutes: int = 0
 
     @classmethod
     def between(cls, begin: str | None, end: str | None) -> Self:
@@ -40,14 +43,14 @@ class Period:
         zone = timezone(timedelta(minutes=offset_minutes))
         days = None if begin is None else day_of(begin, "from"), None if end is None else day_of(end, "to")
         times = cls.between(*(f"{day}{datetime.now(zone):%z}" if day else None for day in days))
-        return cls(times.first, times.last, (zone, zone), days)
+        return cls(times.first, times.last, (zone, zone), days, offset_minutes)
 
     def value_date(self, transfer: TransferRecord) -> str | None:
-        """Its own. Otherwise the day of its booking, if this period is by value date and so knows the ledger's days."""
+        """Its own. Otherwise the day of its booking, if this period is by value date or has the ledger's offset."""
         own = str(transfer.value_date) if transfer.value_date else None
-        if not self.days:
+        if not self.days and not self.offset_minutes:
             return own
-        booked = self.local(transfer.timestamp)[:10]
+        booked = str(date_of(Calendar(self.offset_minutes).day_of(transfer.timestamp)))
         return min(own or booked, booked)
 
     def local(self, time: int) -> str:
@@ -72,7 +75,9 @@ def sums_as_of(query: BalancesQuery, at: str | None, *, by_value: bool) -> Balan
 def day_of(text: str, name: str) -> date:
     """One of the ledger's days. A time or a zone is refused, because it would have to be ignored. Raises Rejected."""
     start, end = _read(text, name)
-    if end - start != 86_400 * 10**9 or zone_of(text) is not UTC or re.search(r"([Zz]|UTC|[+-]00:?(00)?)\s*$", text):
+    # No day follows the last one, which often stands for an open end.
+    is_day = end - start == 86_400 * 10**9 or text == str(date.max)
+    if not is_day or zone_of(text) is not UTC or re.search(r"([Zz]|UTC|[+-]00:?(00)?)\s*$", text):
         complaint = f"found {text!r}, expected a date such as 2026-01-31, without a time or a zone"
         raise Rejected(f"{name}: {complaint}", field=name)
     return date(1970, 1, 1) + timedelta(seconds=start // 10**9)

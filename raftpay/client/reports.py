@@ -9,6 +9,7 @@ from raftpay.client.arguments import invalid
 from raftpay.client.core import Core
 from raftpay.client.options import How
 from raftpay.client.sums import Adding
+from raftpay.errors import Rejected
 from raftpay.ledger import BalanceSheet, BalancesQuery, Page, PeriodLock, TransferRecord, ValueQuery
 from raftpay.ledger.results import SettingResult
 from raftpay.operations import Operations
@@ -36,7 +37,12 @@ class Reports(Core):
 
     async def period(self, **how: Unpack[How]) -> PeriodLock:
         """Return the last closed day, and the offset of the ledger's days."""
-        return await self._ask(Operations.period, rows.Question(), **how)
+        try:
+            return await self._ask(Operations.period, rows.Question(), **how)
+        except Rejected as error:
+            if error.code != "unsupported":
+                raise
+            return PeriodLock(None, 0)  # Neither can be set while a node runs an older release.
 
     async def close_period(
         self, through: date, *, confirm: date, mid_month: bool = False, deadline_s: float | None = None

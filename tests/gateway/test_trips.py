@@ -17,8 +17,8 @@ from raftpay.ledger.types import LEGS_MAX
 from raftpay.operations import Role
 from tests.gateway.web import in_thread
 
-# The first has a test of its own. A message is paid in several steps, like a file.
-OTHERS = {"POST /v1/period/close", "POST /v1/iso20022"}
+# Those of the period have tests of their own. A message is paid in several steps, like a file.
+OTHERS = {"POST /v1/period/close", "POST /v1/period/offset", "POST /v1/iso20022"}
 _numbers = itertools.count()
 
 

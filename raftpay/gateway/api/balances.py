@@ -12,11 +12,14 @@ from raftpay.app.periods import sums_as_of
 from raftpay.app.units import units_for
 from raftpay.app.views import BalanceView, Timestamp
 from raftpay.client.reports import period_end
+from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.gateway.asked import Asked
 from raftpay.gateway.downloads import CSV, download
 from raftpay.gateway.fields import ByDate, Cursor, Limit, When
+from raftpay.gateway.problems import problem, problem_of
 from raftpay.gateway.routes import Call, route
 from raftpay.ledger import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
+from raftpay.ledger.days import OFFSET_MINUTES_MAX
 from raftpay.money.units import decimals_of
 from raftpay.payments.report_csv import GROUP_COLUMNS, encoded, group_cells
 from raftpay.times import timestamp_of
@@ -60,6 +63,12 @@ class PeriodEnd(Asked, frozen=True):
     through: Annotated[date, Meta(description="The last day to close. It must be over.")]
     confirm: Annotated[date, Meta(description="The same day again, because this cannot be undone.")]
     mid_month: Annotated[bool, Meta(description="Needed unless it is the last day of a month.")] = False
+
+
+class DayOffset(Asked, frozen=True):
+    offset_minutes: Annotated[
+        int, Meta(ge=-OFFSET_MINUTES_MAX, le=OFFSET_MINUTES_MAX, description="Ahead of UTC: 60 for +01:00.")
+    ]
 
 
 def _view(line: GroupTotals, decimals: int) -> GroupView:
@@ -111,3 +120,22 @@ async def close_period(call: Call, body: PeriodEnd) -> PeriodLock:
     Transfers with such a value date are then refused. Safe to repeat.
     """
     return await call.client.lock_period(period_end(body.through, confirm=body.confirm, mid_month=body.mid_month))
+
+
+@route("POST", "/v1/period/offset", roles=("controller",))
+async def set_day_offset(call: Call, body: DayOffset) -> DayOffset:
+    """Choose where the ledger's days end.
+
+    It decides the value date of transfers that have none, past ones too. Closing the first period fixes it.
+    """
+    try:
+        await call.client.set_day_offset(body.offset_minutes)
+    except OutcomeUnknown as error:
+        unknown = problem_of(error)
+        unknown.problem.retry = "look_first"
+        raise unknown from error
+    except Rejected as error:
+        if error.field != "minutes":
+            raise
+        raise problem("field", f"offset_{error.args[0]}", field="offset_minutes") from error
+    return body

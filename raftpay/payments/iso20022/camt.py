@@ -7,6 +7,7 @@ import json
 import re
 import time
 from collections.abc import AsyncGenerator
+from dataclasses import replace
 from typing import Final
 
 from raftpay import money
@@ -34,6 +35,8 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
     Raises ConfigError if ISO 20022 cannot express the currency (before the first piece) or an amount. After any error,
     and if the lines do not lead to the closing balance, the document has no end, so that no reader takes it as whole.
     """
+    if not period.days:
+        period = replace(period, offset_minutes=(await client.period()).offset_minutes)
     found = await AsyncStatement.open(client, account, period)
     units = await units_for(client, [account.currency])
     yield camt_head(found, units).encode()
