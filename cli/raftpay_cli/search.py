@@ -1,9 +1,12 @@
 """`raftpay search`: find transfers by their reference or metadata."""
 
+from operator import attrgetter
+
 import click
 from rich.table import Table
 
-from raftpay.ledger import TransferQuery, TransferRecord
+from raftpay.client import Client
+from raftpay.ledger import TransferFlag, TransferQuery, TransferRecord
 from raftpay_cli.amounts import show
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -39,18 +42,40 @@ def search(
     )
     with open_client(settings, follows_switch=True) as client:
         records, has_more = collect(client.iter_transfers, query, limit)
+        steps = [] if settings.is_json else _with_whole_holds(client, records)
     value = {"transfers": [record_value(record) for record in records], "has_more": has_more}
-    emit(value, is_json=settings.is_json, table=lambda: [_table(records) if records else "No transfer matches."])
+    emit(value, is_json=settings.is_json, table=lambda: [steps_table(steps) if records else "No transfer matches."])
     if has_more:
         say(f"There are more than {limit}: narrow it down with --from, --to, or raise --limit.")
     return ExitCode.OK
 
 
-def _table(records: list[TransferRecord]) -> Table:
+def _with_whole_holds(client: Client, records: list[TransferRecord]) -> list[TransferRecord]:
+    """The row of a hold that was adjusted reads as voided. Only a lookup tells that the hold goes on."""
+    holds = filter(None, client.lookup_transfers([*{one.hold_id for one in records if one.pending_status}]))
+    whole = {hold.id: hold for hold in holds}
+    found = {one.id: one for one in (whole.get(row.hold_id, row) if row.pending_status else row for row in records)}
+    return sorted(found.values(), key=attrgetter("timestamp"), reverse=True)
+
+
+def steps_table(records: list[TransferRecord]) -> Table:
+    """records: holds as a lookup gives them."""
     shown = table("time (UTC)", "transfer", "from", "to", "amount", "details", right=["amount"], whole=["time (UTC)"])
     for one in records:
-        target = one.target_id and f"of {one.target_id}"
-        details = "  ".join(filter(None, [one.pending_status, target, one.reference, words_of(one.metadata)]))
-        amount = show(one.amount, one.currency)
+        day = one.value_date and f"value date {one.value_date}"
+        forced = "forced" if one.flags & TransferFlag.FORCED else ""
+        details = "  ".join(filter(None, [_kind(one), forced, day, one.reference, words_of(one.metadata)]))
+        amount = "" if one.flags & TransferFlag.ADJUST else show(one.amount, one.currency)
         shown.add_row(second(one.timestamp), one.id, one.debit_account, one.credit_account, amount, details)
     return shown
+
+
+def _kind(one: TransferRecord) -> str:
+    if one.flags & TransferFlag.ADJUST:
+        return f"adjusts {one.hold_id} to {show(one.hold_total, one.currency)}"
+    if one.target_id:
+        kind = "reversal" if not one.hold_id else "post" if one.flags & TransferFlag.POST_PENDING else "void"
+        return f"{kind} of {one.hold_id or one.target_id}"
+    sums = {"captured": one.captured, "remaining": one.remaining}
+    parts = (f"{show(minor, one.currency)} {name}" for name, minor in sums.items() if minor)
+    return ", ".join([one.pending_status, *parts]) if one.pending_status else ""

@@ -1,5 +1,6 @@
 """`raftpay transfer …`: move money, post, void or reverse a transfer, and look at one."""
 
+import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -13,6 +14,8 @@ from raftpay.app.views import names_of
 from raftpay.client import Client, new_id
 from raftpay.errors import ClientError, Rejected
 from raftpay.ledger.records import TransferRecord
+from raftpay.ledger.reports import RELATED_MAX
+from raftpay.ledger.results import CreateTransferResult
 from raftpay.ledger.types import Transfer, TransferFlag
 from raftpay_cli.amounts import MINOR_HELP, decimals, parse_amount, show, split_currency, typed_currency
 from raftpay_cli.command import ShortGroup, pass_settings
@@ -20,6 +23,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, outcome_value, record_value, tell_outcome
 from raftpay_cli.metadata import metadata_option, words_of
 from raftpay_cli.output import emit, facts, moment, say, word
+from raftpay_cli.search import steps_table
 from raftpay_cli.sending import doubted, forced_option, id_option, sending, value_date_option
 from raftpay_cli.settings import Settings
 
@@ -50,7 +54,7 @@ def transfer() -> None:
     raftpay transfer --reverse ID                all of it; or a part: --reverse ID 5.00
     raftpay transfer --reverse ID --take-rest    what earlier reversals have left
     raftpay transfer alice bank --take-rest      her balance, without her overdraft
-    raftpay transfer show ID
+    raftpay transfer show ID                     with --story, from its hold to its refunds
 
     `raftpay transfer create --help` lists all options. An account called create or show needs that long form.
     """
@@ -145,9 +149,10 @@ def create(settings: Settings, /, words: tuple[str, ...], given_id: str | None, 
 
 @transfer.command("show")
 @click.argument("transfer_id", metavar="ID")
+@click.option("--story", is_flag=True, help="List all steps of its payment, from the hold to the refunds.")
 @pass_settings
-def show_transfer(settings: Settings, transfer_id: str) -> int:
-    """Show the transfer ID as it is in the ledger.
+def show_transfer(settings: Settings, transfer_id: str, story: bool) -> int:
+    """Show the transfer ID as it is in the ledger, or why it was declined.
 
     A transfer that is not found may still arrive. To settle it, repeat the transfer with the same --id.
     """
@@ -156,12 +161,33 @@ def show_transfer(settings: Settings, transfer_id: str) -> int:
         if record is None and _is_transaction(client, transfer_id):
             say(f"{transfer_id} is a transaction, and is in the ledger: use `raftpay transaction show`.")
             return not_found("transfer", transfer_id, settings)
-    if record is None:
-        code = not_found("transfer", transfer_id, settings)
-        say("If it was sent and its answer lost, it may still arrive: to be sure, send the same again with this id.")
-        return code
+        if record is None:
+            fate = _fate(client, transfer_id)
+            code = not_found("transfer", transfer_id, settings)
+            say(fate)
+            return code
+        if story:
+            return _tell_story(settings, client.related_transfers(transfer_id))
     found = record
     emit(record_value(found), is_json=settings.is_json, table=lambda: [facts(_facts(found))])
+    return ExitCode.OK
+
+
+def _fate(client: Client, transfer_id: str) -> str:
+    """Of a transfer that is not in the ledger."""
+    # Nodes of an older release do not tell.
+    with contextlib.suppress(Rejected):
+        if number := client.lookup_refusals([transfer_id])[0]:
+            result = CreateTransferResult(number)
+            return f"It was declined with {result.wire_name}, and its id is used up. {result.sentence}"
+    return "If it was sent and its answer lost, it may still arrive: to be sure, send the same again with this id."
+
+
+def _tell_story(settings: Settings, steps: list[TransferRecord]) -> int:
+    value = {"transfers": [*map(record_value, steps)], "has_more": len(steps) >= RELATED_MAX}
+    emit(value, is_json=settings.is_json, table=lambda: [steps_table(steps)])
+    if value["has_more"]:
+        say(f"These are the first {RELATED_MAX} steps. `raftpay history` has all.")
     return ExitCode.OK
 
 

@@ -157,6 +157,22 @@ def test_lookups_and_lists_tell_how_far_a_hold_has_come(sale, web):
     assert web("GET", "/v1/holds?account=nobody").status == 404
 
 
+def test_the_command_line_tells_the_whole_hold_in_a_search_and_a_story(sale):
+    hold = f"{sale}-stay"
+    run("transfer", sale, "shop", "0.10", "--pending", f"--id={hold}", f"--reference={hold}")
+    assert "created" in run("transfer", f"--adjust={hold}", "0", f"--id={sale}-none")
+    run("transfer", f"--adjust={hold}", "0.15", f"--id={sale}-more")
+    run("transfer", f"--post={hold}", "0.04", "--keep-rest", f"--id={sale}-part")
+    run("transfer", f"--reverse={sale}-part", "0.01", f"--id={sale}-back")
+
+    for words in (("search", f"--reference={hold}"), ("transfer", "show", "--story", f"{sale}-back")):
+        told = run(*words)
+
+        assert "pending, 0.04 EUR captured, 0.11 EUR remaining" in told
+        assert f"adjusts {hold} to 0.15 EUR" in told
+        assert not [word for word in ("voided", f"{hold} 1", f"{hold} 2") if word in told]
+
+
 def test_a_part_that_exceeds_its_hold_is_told_that_its_id_is_spent(sale, web):
     path, body = f"/v1/holds/{sale}%2F0/post", {"amount": "11", "flags": ["keep_rest"]}
     item = body | {"id": f"{sale}-b", "flags": ["post_pending", "keep_rest"], "target_id": f"{sale}/0"}

@@ -52,6 +52,7 @@ def test_pages_and_files_are_of_one_instant(web):
     assert [line["balance"] for line in first["items"] + second["items"]] == ["0", "-1690", "1690", "0"]
     assert second["next"] is None
     assert web("GET", f"/v1/balances.csv?depth=2&position={first['position']}").data.decode().split() == file.split()
+    assert raftpay("balances", "--depth=2", "--format=csv", f"--position={first['position']}").stdout == file
     assert file.split()[1] == "'=1+1,EUR,1,0.00,0.00,0.00,0.00,0.00"
 
 
@@ -81,6 +82,7 @@ def test_a_statement_by_value_date(web):
     assert web("GET", f"/v1/accounts/c:ann/statement.csv?{QUERY}").data.decode().splitlines() == file
     assert "\n2024-03-15 " in raftpay("statement", "c:ann", *WORDS).stdout
     assert "(value date 2024-03-15)" in raftpay("statement", "c:ann").stdout
+    assert answer("statement", "c:ann", "--by=value", "--to=9999-12-31")["closing"]["balance"] == 1690
     assert answer("statement", "c:ann", "--by=value")["lines"][0]["transfer"]["id"] == "bonus"
 
 
@@ -94,7 +96,16 @@ def test_camt053_has_both_dates(web):
         assert [one.text for one in root.iterfind(".//Bal/Amt")] == ["10.00", "12.90"]
         assert root.findall(".//BookgDt/DtTm")[1].text > "2025"
         assert root.findtext(".//ToDtTm") == "2024-03-31T23:59:59+01:00"
-    assert valid(web("GET", "/v1/accounts/c:ann/camt053").data).findall(".//ValDt/Dt")[3].text == "2024-03-15"
+    by_booking = raftpay("statement", "c:ann", "--format=camt.053").stdout.encode()
+    for root in map(valid, (web("GET", "/v1/accounts/c:ann/camt053").data, by_booking)):
+        days = [one.text for one in root.iterfind(".//ValDt/Dt")]
+        assert days == ["2024-03-01", "2024-03-31", "2024-04-01", "2024-03-15", "2024-02-01"]
+
+
+def test_the_day_offset_is_set_over_http(web):
+    for minutes in (-300, 60):
+        assert web("POST", "/v1/period/offset", {"offset_minutes": minutes})["offset_minutes"] == minutes
+    assert web("POST", "/v1/period/offset", {"offset_minutes": 900})["field"] == "offset_minutes"
 
 
 def test_a_period_is_closed_only_on_purpose(client, web):
@@ -112,6 +123,7 @@ def test_a_period_is_closed_only_on_purpose(client, web):
     assert client.create_transfer(Transfer("late", "bank", "c:ann", 1, value_date=MARCH)).result.name == "PERIOD_CLOSED"
     assert sum("close_period" in change.act for change in client.changes(follow=False)) == 2
     assert "would change its figures" in raftpay("period", "offset", "-05:00").stderr
+    assert web("POST", "/v1/period/offset", {"offset_minutes": 0})["field"] == "offset_minutes"
 
 
 def test_a_story_tells_why_a_payment_was_declined(web):
@@ -120,3 +132,6 @@ def test_a_story_tells_why_a_payment_was_declined(web):
     assert web.get("/v1/transfers/declined/story")["declined"]["result"] == "credit_account_not_found"
     assert [one["id"] for one in web.get("/v1/transfers/fee/story")["items"]] == ["fee"]
     assert web("GET", "/v1/transfers/never/story").status == 404
+    told = raftpay("transfer", "show", "declined").stderr
+    assert "credit_account_not_found" in told
+    assert "may still arrive" not in told

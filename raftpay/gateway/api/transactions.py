@@ -131,7 +131,8 @@ async def close_account(call: Call, key: str, body: Closure) -> TransactionView:
     """Pay out an account's balance, and close it for good.
 
     **Nothing can reopen it, and it takes no later refund or chargeback.** It needs the right `force`. An overdrawn
-    account, or one with open holds, is refused as `account_not_empty`. The first leg of the reply is the payout.
+    account, or one with open holds, is refused as `account_not_empty`, or beyond its limit as `exceeds_credits`. The
+    first leg of the reply is the payout.
     """
     legs = closing_legs(key, account_id=call.id, credit_account=body.credit_account)
     return await _make(call, transaction_of(body.fields(id=key, legs=legs)))
