@@ -132,11 +132,7 @@ def _take_over(settings: Settings, *, accepts_loss: bool, is_decided: bool) -> i
         say("Nothing was changed.")
         return ExitCode.NOT_COMMITTED
     with open_client(settings) as client:
-        deadline_s = max(settings.deadline_s, DEADLINE_S_MIN)
-        if is_recovered:
-            client.open_books(replaces=before.epoch.origin_id, deadline_s=deadline_s)
-        else:
-            client.take_over(accepts_loss=accepts_loss, deadline_s=deadline_s)
+        client.take_over(accepts_loss=accepts_loss, deadline_s=max(settings.deadline_s, DEADLINE_S_MIN))
         settings.settle("This cluster has taken over.")
         # The leader's: other nodes may not know it yet.
         epoch = client.opening().epoch

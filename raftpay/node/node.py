@@ -120,6 +120,7 @@ class Node:
         with ExitStack() as opened:
             directory = DataDirectory.open(node_config.data, cluster_id=config.cluster_id, node_name=name)
             opened.callback(directory.close)
+            was_standby = config.standby is not None and not may_follow(directory.disk)
             if not may_follow(directory.disk):
                 config = replace(config, standby=None)
             elif config.standby is None and config.backup and follows(directory.disk, config.backup.target):
@@ -129,6 +130,7 @@ class Node:
             replica.archive.open_max += spare_files(config.limits.connections_max)
             replica.join(options, RaftParts(clock_ns=clock_ns))
             node = cls(config, name, replica, NodeParts(), opened)
+            node.service.openings.was_standby = was_standby
         try:
             node.sampler = Sampler(node_config.data, node.raft, node.service, node.front.refused)
             node.service.samples = node.sampler.samples

@@ -60,6 +60,8 @@ class Openings:
         self._promoting = protection.promoting
         # Set by the process of a node, which must start it again.
         self.rejoining: Rejoins | None = None
+        # Set by the node: its file has [standby], which a recovery has made void.
+        self.was_standby = False
         # A task without a reference may be garbage collected.
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -151,6 +153,8 @@ class Openings:
             call.refuse(INVALID, "this is a test copy, which takes over from nobody: use `raftpay open`")
         elif self._machine.epoch.is_open:
             call.answer((self._ledger.time, 0))
+        elif self.was_standby and asked.accepts_loss:
+            self.open_books(call, OpenBooks(self._machine.epoch.origin_id))
         elif self._following is None:
             call.refuse(INVALID, "this cluster follows no other: its file has no section [standby]")
         else:
