@@ -41,7 +41,7 @@ class EpochInfo(Struct, frozen=True):
         answers.
     is_copy: it is a test copy (`restore --copy`), and payments made in it are not real.
     is_admitted: whether gateways write to this lineage unasked: it is 0, or `raftpay admit` has said so. None while a
-        node of an older release is a member, and in a greeting.
+        node of an older release is a member, if such a release made the recovery, and in a greeting.
     """
 
     number: int = 1

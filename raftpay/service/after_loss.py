@@ -28,7 +28,9 @@ def is_admitted(epoch: Epoch, ledger: Ledger, command_version: int) -> bool | No
     """As in EpochInfo."""
     if not epoch.lineage or ledger.settings.get(_ADMITTED) == b"%d" % epoch.lineage:
         return True
-    return False if command_version >= SETTINGS_VERSION else None
+    # An older release recorded no fork, and had no admission: its gateways were given the lineage instead.
+    loss = next(one for one in epoch.line if one.lineage == epoch.lineage)
+    return False if command_version >= SETTINGS_VERSION and (loss.fork is not None or loss.is_copy) else None
 
 
 def admitting(by: str, lineage: int) -> Act:

@@ -17,6 +17,7 @@ from raftpay.operations import ChangesAfter, PackedAfter
 from raftpay.recovery.restoring import begin_with
 from raftpay.recovery.survivors import survey, surviving_books
 from raftpay.replica.epochs import Epoch, Turn, advance, encode_turn
+from raftpay.service.after_loss import is_admitted
 from raftpay.service.tails import changes_after
 from tests.export.ledgers import CLUSTER, LAST, SIZES, ledger_after, node
 from tests.ledger.test_changes import ACCOUNTS
@@ -113,6 +114,16 @@ def test_nobody_rewinds_for_a_restore_that_is_not_open():
     with pytest.raises(NotCommitted, match="nobody has opened"):
         second.page(first.page("end").cursor)
     assert second.page("end").losses == []
+
+
+def test_a_loss_from_before_the_upgrade_does_not_wait_for_an_admission():
+    """Its operator has given the gateways their --lineage long ago."""
+    old, new = (Site("a").restored(1, "", fork=fork) for fork in (None, Position(1, 3)))
+    switched, copy = old.restored(1, "", lineage=2), old.restored(1, "", is_copy=True)
+
+    found = [is_admitted(site.epoch, site.ledger, 5) for site in (old, switched, new, copy, old.restored(1, ""))]
+
+    assert found == [None, None, False, False, False]
 
 
 def test_a_reader_that_waits_for_a_time_still_does_after_a_rewind():
