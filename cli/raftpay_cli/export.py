@@ -49,7 +49,7 @@ _PROGRESS_EVERY_S: Final = 5.0
     "--founding", metavar="HEX", help="With --from: a bootstrap id of `backup list`. [default: the active cluster's]"
 )
 @click.option("--no-internal", is_flag=True, help="Leave out raftpay's own rows. A target's first run decides this.")
-@click.option("--allow-copy", is_flag=True, help="Export a test copy too, whose payments are not real.")
+@click.option("--refuse-copy", is_flag=True, help="Exit with 2 if the source is a test copy. For scheduled runs.")
 @pass_settings
 def export(
     settings: Settings,
@@ -61,7 +61,7 @@ def export(
     identity: Path | None,
     founding: str | None,
     no_internal: bool,
-    allow_copy: bool,
+    refuse_copy: bool,
 ) -> int:
     """Write the committed history as Parquet tables, partitioned by day, for Spark, Trino or DuckDB.
 
@@ -94,8 +94,10 @@ def export(
             doubts.append("No leader answered: other nodes may have later transfers.")
     store = exporting.open_target(target)
     with opening as source:
-        if source.is_copy and not allow_copy:
-            raise ConfigError("this is a test copy, whose payments are not real. To export it, add --allow-copy")
+        if source.is_copy and refuse_copy:
+            raise ConfigError("this is a test copy, whose payments are not real. To export it, leave out --refuse-copy")
+        if source.is_copy:
+            say("This is a test copy: payments that were made in it are not real.")
         done = exporting.export(source, store, until_ns, _progress(), internal=not no_internal)
         doubts.append(source.doubt)
     is_short, notes = done.until_ns < until_ns, list[str]()

@@ -158,7 +158,7 @@ def _test_copy(now: Rehearsal, _: random.Random) -> None:
     lab.run("transfer", FLOAT, SUPPLIER, "1000000.00", "--id", "only-a-test")
     tried = [
         lab.run("relay", *sites.relay_options(lab), codes=(0, 1, 2)),
-        lab.run("export", "--to", now.system.export_target, codes=(0, 1, 2)),
+        lab.run("export", "--refuse-copy", "--to", now.system.export_target, codes=(0, 1, 2)),
     ]
     now.findings.append(copy_refused(tried))
     now.pay()
