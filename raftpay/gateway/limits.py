@@ -10,7 +10,7 @@ class Limits:
     held_bytes_max: of the bodies of all requests in progress, and of unread replies.
     body_s_max: for a body to arrive.
     idle_s_max: for the head of the next request to arrive. Proxies commonly reuse a connection for 60 s.
-    deadline_s: for the cluster to answer. wait_s_max: of a long poll. Proxies commonly give up after 60 s.
+    deadline_s: for the cluster to answer. wait_s_max: of a long poll; the most that a caller may ask for.
     connections_max: also of requests in progress, which may outlast their connections.
     clients_max: native clients, each with a connection to some nodes: two for a token that reads and writes.
     failed_logins_max: wrong tokens from one address within failed_logins_s that get 401, and not 429.
@@ -23,7 +23,7 @@ class Limits:
     body_s_max: float = 20.0
     idle_s_max: float = 75.0
     deadline_s: float = 10.0
-    wait_s_max: float = 50.0
+    wait_s_max: float = 60.0
     connections_max: int = 10_000
     clients_max: int = 256
     failed_logins_max: int = 10

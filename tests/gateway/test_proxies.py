@@ -93,6 +93,12 @@ def test_a_long_poll_ends_before_a_proxy_gives_up(cluster):
         assert web.get("/v1/changes?after=end&wait=60") == web.get("/v1/changes?after=end")
 
 
+def test_by_default_a_long_poll_lasts_as_long_as_its_caller_may_ask(web):
+    parameters = web.get("/openapi.json")["paths"]["/v1/changes"]["get"]["parameters"]
+
+    assert [one["schema"]["maximum"] for one in parameters if one["name"] == "wait"] == [Limits().wait_s_max]
+
+
 def test_an_event_source_hears_of_an_outage_by_an_event_and_keeps_its_place(web):
     path, cursor = "/v1/changes/stream", web.get("/v1/changes?after=end")["next"]
     with (
