@@ -62,7 +62,7 @@ def steps_table(records: list[TransferRecord]) -> Table:
     """records: holds as a lookup gives them."""
     shown = table("time (UTC)", "transfer", "from", "to", "amount", "details", right=["amount"], whole=["time (UTC)"])
     for one in records:
-        day = one.value_date and f"value date {one.value_date}"
+        day = f"value date {one.value_date}" if one.value_date else ""
         forced = "forced" if one.flags & TransferFlag.FORCED else ""
         details = "  ".join(filter(None, [_kind(one), forced, day, one.reference, words_of(one.metadata)]))
         amount = "" if one.flags & TransferFlag.ADJUST else show(one.amount, one.currency)
