@@ -190,7 +190,7 @@ class Vitals(Struct, frozen=True, array_like=True):
     used no processor. busy: the share of a processor that it used. fsync_s: the recent median, 0 if
     unknown. links: to the peers that answer. aside_s: how long ago it last stepped aside as a sick leader.
     is_resting: it should not lead again yet (fitness.py). is_refusing: it leads, and takes no payments.
-    has_seen_target: the backup target would not keep it from leading (spares.py).
+    has_seen_target: the backup target would not keep it from leading (spares.py); None if it has no target.
     """
 
     late_s: Measure = 0.0
@@ -202,7 +202,7 @@ class Vitals(Struct, frozen=True, array_like=True):
     aside_s: Measure | None = None
     is_resting: bool = False
     is_refusing: bool = False
-    has_seen_target: bool = False
+    has_seen_target: bool | None = False
 
 
 class Ping(Struct, frozen=True, array_like=True, tag=20):

@@ -66,7 +66,7 @@ class Monitor:
         self._pinged, self._send, self._asides = pinged, send, asides
         self.own = Vitals()
         self.refusal: Callable[[], str] = lambda: ""
-        self.has_seen_target: Callable[[], bool] = lambda: False
+        self.has_seen_target: Callable[[], bool | None] = lambda: False
         self.on_second: list[Callable[[], None]] = []
         self.fsyncs, self.commits, self.loop_delays = Timings(), Timings(), Timings()
         self.round_trips: defaultdict[str, Timings] = defaultdict(Timings)

@@ -32,9 +32,9 @@ class Automation:
         self._replica, self._group_commit = replica, group_commit
         spares, vitals = replica.raft.spares, replica.raft.vitals
         spares.is_paused = lambda: pause_of(replica) is not None
+        vitals.has_seen_target = lambda: None if fence is None else fence.has_seen_target
         if fence is not None:
-            vitals.has_seen_target = lambda: fence.has_seen_target
-            spares.has_seen_target = lambda name: name in vitals.peers and vitals.peers[name].has_seen_target
+            spares.has_seen_target = lambda name: bool(name in vitals.peers and vitals.peers[name].has_seen_target)
         vitals.on_second.append(self._log_next)
 
     def pause(self, call: Call, asked: Pause) -> None:

@@ -8,6 +8,8 @@
 4. With a lease, it acknowledges only for so long after a look that showed its lease and no successor, and after a
    moment up to which everything acknowledged is in the target. A successor that accepts a loss waits that long. So the
    two never acknowledge at the same time, and the successor lacks the payments of one lease at most.
+5. A member whose file has no [backup] has no fence, and leads as soon as the others lose the target. They write
+   `lease-0` for it, which keeps a standby from promoting itself.
 """
 
 import asyncio
@@ -120,8 +122,15 @@ class Fence:
         return self._is_due() and self._term != self._raft.term
 
     async def _round(self, end: Callable[[int], None]) -> None:
-        if not self._is_due():
-            return
+        if self._is_due():
+            await self._watch(end)
+        if self._lease_s and self._target.is_used and self._machine.epoch.is_open and self._has_unfenced_peer():
+            await self._lane.run(lambda: self._target.succession().watch(0.0))
+
+    def _has_unfenced_peer(self) -> bool:
+        return any(vitals.has_seen_target is None for vitals in self._raft.vitals.peers.values())
+
+    async def _watch(self, end: Callable[[int], None]) -> None:
         started_s, is_new = self._now_s(), self._term != self._raft.term
         if is_new:
             self._term, self._term_s = self._raft.term, started_s
