@@ -22,6 +22,7 @@ from raftpay.raft.members import (
     Member,
     Members,
     as_met,
+    check_no_idle_spare,
     encode_members,
     seats,
     swapped,
@@ -83,7 +84,13 @@ class MemberChanges:
 
     def remove(self, name: str, done: Done) -> None:
         """Remove a node, but not this one: hand over leadership first. done, errors: as for `add`."""
-        self._change(lambda members: self._without(members, name), done)
+
+        def change(members: Members) -> Members:
+            left = self._without(members, name)
+            check_no_idle_spare(members, name)
+            return left
+
+        self._change(change, done)
 
     def finish_upgrade(self, version: int, done: Done) -> None:
         """Give all members this command version, whoever holds an older one. done, errors: as for `add`."""
@@ -157,7 +164,8 @@ class MemberChanges:
             elif not member.is_spare and self._is_fit_to_vote(name):
                 return with_voter(members, name)
         if replaced := [name for name, member in members.items() if member.is_voter and member.is_spare]:
-            return self._demoted(members, replaced[0])
+            # What it waits for may be the replacement of another member.
+            return self._demoted(members, replaced[0]) or self._as_asked(members)
         return self._as_asked(members) or self._spares.look(
             self._replication.followers, self._stock.commit_index, now()
         )
@@ -175,8 +183,9 @@ class MemberChanges:
                 continue
             if member.is_spare and not members[member.replaces].is_spare:
                 return swapped(members, old=member.replaces, new=name)
-            with contextlib.suppress(MembershipError):  # Until enough voters are back.
-                return self._without(members, member.replaces)
+            if not members[member.replaces].is_voter:
+                with contextlib.suppress(MembershipError):  # Until enough voters are back.
+                    return self._without(members, member.replaces)
         return None
 
     def _is_fit_to_vote(self, name: str) -> bool:

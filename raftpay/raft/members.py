@@ -182,6 +182,17 @@ def without_member(members: Members, name: str) -> Members:
     return left
 
 
+def check_no_idle_spare(members: Members, name: str) -> None:
+    """Raises MembershipError if removing this voter leaves two: a spare only ever takes the place of a member."""
+    left = without_member(members, name)
+    spares = [other for other, member in left.items() if member.is_spare]
+    if spares and not members[name].is_spare and len(left) - len(spares) <= VOTERS_MIN:
+        raise MembershipError(
+            f"without {name} the next failure would stop payments, and the spare {spares[0]} would not get its vote. "
+            f"Leave {name} stopped until the spare has replaced it, or run `raftpay member replace {name}`"
+        )
+
+
 def as_met(members: Members, met: Mapping[str, Hello]) -> Members | None:
     """The configuration updated with what one member said of itself; None if all match.
 

@@ -242,6 +242,31 @@ def test_a_successor_gets_the_place_that_the_old_member_has_by_then(clock, meanw
     assert (members(lab, "n5"), voters(lab, "n5")) == (left.split(), voting.split())
 
 
+def test_a_replacement_that_waits_for_a_dead_learner_does_not_keep_that_from_being_replaced(clock):
+    lab = half_replaced(clock)
+    with taken_out([Returns(MemberChanges._is_fit_to_vote, False)]):
+        lab.wipe("n4")
+        wait(lab, 0.5)
+    lab.kill("n4")
+    leader(lab).changes.add("n5", newcomer("n5:1", "n5:2", replaces="n4"), nothing)
+    lab.join("n5")
+    wait(lab, 1)
+
+    assert (members(lab, "n5"), voters(lab, "n5")) == ([*FIRST, "n5"], ["n1", "n2", "n5"])
+    assert min(len(one.split()) for one in history(lab)) == 3
+
+
+def test_a_removal_does_not_leave_two_voters_beside_an_idle_spare(clock):
+    lab = cluster(clock)
+    lab.kill("n3")
+    with pytest.raises(MembershipError, match="the spare n4 would not get its vote"):
+        leader(lab).changes.remove("n3", nothing)
+
+    wait(lab, AFTER_S + 0.5)
+    leader(lab).changes.remove("n3", nothing)
+    assert members(lab, "n1") == voters(lab, "n1") == ["n1", "n2", "n4"]
+
+
 def test_older_releases_never_lead_a_spare(clock):
     with pytest.raises(MembershipError, match="need command version 5"):
         Lab(clock, command_version=4).elect("n1").changes.add("n4", newcomer("a:1", "a:2", is_spare=True), nothing)
