@@ -17,6 +17,7 @@ from raftpay.drafts import replacing
 from raftpay.errors import ConfigError
 from raftpay.operations import MemberInfo
 from raftpay.ops.new_cluster import IDENTITY_NAME, KEY_NAME, make_host, node_table, section
+from raftpay.storage.directory import IDENTITY_NAME as DIRECTORY_IDENTITY
 from raftpay.wire.tls import NODES_CA
 
 Table = dict[str, Any]  # Any: what TOML carries
@@ -60,6 +61,7 @@ class NewHost:
         self._keys = _secrets(config)
         self.node: NodeConfig = self._config.node(name)
         self.is_member, self.folder = name in by_name, config.path.parent / name
+        _check_folder(self.folder, config, is_repeated=new is not None and self.is_member)
 
     def write_folder(self) -> None:
         """Only its owner may enter it: it has the keys."""
@@ -114,6 +116,23 @@ def _check_name(name: str, table: Table, known: MemberInfo | None, old: str) -> 
         raise ConfigError(
             f"--with: {name} is a member already, at {known.peer}. A new address needs a new name; if the new machine "
             f"has the address of {old}, leave out --with"
+        )
+
+
+def _check_folder(folder: Path, config: ClusterConfig, *, is_repeated: bool) -> None:
+    """All that is in it goes to the new host. is_repeated: the new node may run there already."""
+    uses = {node.data: f"the data of {node.name}" for node in config.nodes.values()}
+    if config.tls is not None:
+        uses[config.tls.folder.resolve()] = "the keys of the CAs"
+    if use := uses.get(folder.resolve()):
+        raise ConfigError(
+            f"{folder} is for {use}, so it cannot be the new host's folder. Give the new node another name, with "
+            "--with NAME=HOST. Nothing was changed"
+        )
+    if not is_repeated and (found := next(folder.glob(f"*/{DIRECTORY_IDENTITY}"), None)):
+        raise ConfigError(
+            f"{found.parent} is a data directory, and a node must never start from an old copy of one. Move it out of "
+            f"{folder.name}, then run this again. Nothing was changed"
         )
 
 

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay import Account, Client
-from raftpay.config import load
+from raftpay.config import load, render_local
 from raftpay.errors import ConfigError
 from raftpay.local.ports import free_ports
 from raftpay.operations import MemberInfo
@@ -17,6 +17,7 @@ from raftpay.ops.found import found
 from raftpay.ops.new_cluster import make_cluster
 from raftpay.ops.new_host import NewHost, Successor
 from raftpay.recovery.keys import make_key_files
+from raftpay.storage.directory import DataDirectory
 from tests.deployed import payments, until
 
 RAFTPAY = [sys.executable, "-m", "raftpay_cli"]
@@ -77,6 +78,7 @@ def test_it_can_be_repeated_until_the_new_node_has_taken_over(tmp_path):
         ("n2", Successor("../n4", "host4"), "", "expected 1 to 32"),
         ("n2", Successor("n4", "host4:1"), "", "without a port"),
         ("n2", Successor("n4", "127.0.0.2"), "", "is taken by"),
+        ("n2", Successor("tls", "host4"), "", "keys of the CAs"),
         ("n2", None, "writes.key", "writes.key is missing"),
         ("n2", None, "pay/tls/nodes-ca.key", "nodes-ca.key is missing"),
     ],
@@ -88,6 +90,23 @@ def test_what_could_not_work_is_refused_before_any_change(tmp_path, old, new, lo
 
     with pytest.raises(ConfigError, match=said):
         NewHost(config, members_of(config), old, new)
+
+
+def test_an_old_copy_of_a_disk_is_not_sent_to_the_new_host(tmp_path):
+    """That is where the guide has the operator put a standby's restored data."""
+    config = made(tmp_path)
+    DataDirectory.open(tmp_path / "pay/n2/data-n2", cluster_id="pay", node_name="n2").close()
+
+    with pytest.raises(ConfigError, match=r"data-n2 is a data directory"):
+        NewHost(config, members_of(config), "n2", None)
+
+
+def test_the_data_directory_of_a_local_cluster_is_not_taken_for_the_folder(tmp_path):
+    (tmp_path / "cluster.toml").write_text(render_local(cluster_id="pay", ports=[(1, 2), (3, 4), (5, 6)]))
+    config = load(tmp_path / "cluster.toml")
+
+    with pytest.raises(ConfigError, match="the data of n2"):
+        NewHost(config, members_of(config), "n2", None)
 
 
 @pytest.mark.long
