@@ -13,6 +13,7 @@ from rich.text import Text
 
 from raftpay.client import MemberInfo, MemberList
 from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.ops.check import ANSWER_TIMEOUT_S
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -51,15 +52,18 @@ def add(settings: Settings, *, name: str, peer: str, client_address: str, spare:
     """Add the node NAME. It receives the log, and votes once it has caught up.
 
     Start it before or after this, with a cluster.toml that has a section for it with `joins = true`. If your file
-    says `spare = true` there, that counts as --spare.
+    has `spare = true` or a zone there, they count as --spare and --zone.
 
     \b
     raftpay member add n4 --peer 127.0.0.1:7104 --client 127.0.0.1:7204
     raftpay node run --config cluster.toml --name n4
     """
-    if not settings.given_addresses and name in (config := settings.cluster()).spares:
-        spare, zone = True, zone or config.node(name).zone
+    in_file = None if settings.given_addresses else settings.cluster().nodes.get(name)
+    spare = spare or (in_file is not None and in_file.spare)
     with open_client(settings) as client:
+        # The files of the other hosts may lack its section. An older cluster cannot record a zone.
+        if in_file is not None and in_file.zone and client.status().command_version >= SETTINGS_VERSION:
+            zone = zone or in_file.zone
         client.add_member(name, peer=peer, client=client_address, is_spare=spare, zone=zone)
         settings.settle(f"{name} is a member.")
     _show(settings)

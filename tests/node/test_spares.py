@@ -9,12 +9,14 @@ from dataclasses import replace
 import pytest
 
 from raftpay import Account, AsyncClient, Transfer
+from raftpay.addresses import split_address
 from raftpay.config import parse, render_local
 from raftpay.ledger import ACTS, AccountQuery
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
 from raftpay.raft.members import voters
 from raftpay.recovery.backups import Backups
+from raftpay.recovery.heirs import Succession
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.replica.automatic import steps_of
@@ -126,5 +128,39 @@ def test_a_spare_that_cannot_reach_the_backup_target_is_reported_and_gets_no_vot
             await until(lambda: cluster.nodes["n4"].raft.is_voter)
         finally:
             await cluster.close()
+
+    run_scenario(scenario)
+
+
+def test_a_member_without_a_backup_withdraws_the_lease_of_its_cluster(run_cluster, tmp_path):
+    """It would lead once the others have lost the target, and pay beside a standby that has promoted itself."""
+    (target := tmp_path / "backup").mkdir()
+
+    async def scenario():
+        async with run_cluster(backup_to(target) + "lease_s = 30\n", start=False) as cluster:
+            await cluster.start("n1", "n2")
+            cluster.config = replace(cluster.config, backup=None)
+            await cluster.start("n3")
+            succession = Succession(FolderStore(target), "test", cluster.nodes["n1"].raft.founding_id)
+
+            await until(lambda: sorted(succession.leases_s()) == [0, 30])
+
+    run_scenario(scenario)
+
+
+def test_a_voter_is_added_with_the_zone_of_the_operators_file(run_cluster, tmp_path):
+    """The files of the other hosts lack it, and a leader that knows no zone could give that one a majority."""
+    path, ((peer, client),) = tmp_path / "operator.toml", free_pairs(1)
+
+    async def scenario():
+        async with run_cluster() as cluster:
+            nodes = cluster.config.nodes.values()
+            ports = [tuple(split_address(address)[1] for address in (node.peer, node.client)) for node in nodes]
+            new = f'peer = "127.0.0.1:{peer}"\nclient = "127.0.0.1:{client}"\ndata = "n4"\njoins = true\nzone = "c"\n'
+            path.write_text(f"{render_local(cluster_id='test', ports=ports)}[nodes.n4]\n{new}")
+            words = f"--config {path} member add n4 --peer 127.0.0.1:{peer} --client 127.0.0.1:{client}"
+
+            assert await asyncio.to_thread(run, words.split()) == 0
+            assert (await cluster.leader()).raft.zone_of("n4") == "c"
 
     run_scenario(scenario)
