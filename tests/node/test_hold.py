@@ -2,9 +2,11 @@
 
 import pytest
 
-from raftpay.errors import ConfigError
+from raftpay.errors import ConfigError, Rejected
 from raftpay.node import Node
-from tests.node.cluster import run_scenario
+from raftpay.operations import Rejoin
+from raftpay.recovery.live.rejoining import Rejoining
+from tests.node.cluster import backup_to, run_scenario
 
 
 def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgrading_for_good(make_config, monkeypatch) -> None:
@@ -12,3 +14,15 @@ def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgrading_for_
 
     with pytest.raises(ConfigError, match=r"RAFTPAY_HOLD_UPGRADE: found 'true', expected 0\.3\.0"):
         run_scenario(lambda: Node.start(make_config(), "n1"))
+
+
+def test_a_site_does_not_lose_its_hold_by_rejoining(run_cluster, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", "0.3.0")
+
+    async def scenario() -> None:
+        async with run_cluster(backup_to(tmp_path)) as cluster:
+            node = await cluster.leader()
+            with pytest.raises(Rejected, match="raftpay upgrade finish"):
+                await Rejoining(node.replica, node.config, node.name).rejoin(Rejoin("prepare"))
+
+    run_scenario(scenario)

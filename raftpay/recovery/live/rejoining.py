@@ -33,6 +33,10 @@ from raftpay.storage.swap import Swap
 _LIVE: Final = (
     "this cluster has the live ledger: no other one has taken over from it. Name the other site's file with --config"
 )
+_HELD: Final = (
+    "its upgrade is held, and the new standby could not go back to the old release. Run `raftpay upgrade finish` with "
+    "this file first. To keep the way back, restore this standby with the old release instead"
+)
 _SIZES: Final = WindowSizes()
 # A step that takes longer goes on, and its caller asks again.
 _ANSWER_S: Final = 2.0
@@ -60,6 +64,8 @@ class Rejoining:
         """None while this step or an earlier one is under way. Raises Rejected; NotCommitted if waiting may help."""
         if self.restart.done():
             return None
+        if asked.step == "prepare" and self._raft.upgrade_holders:
+            raise Rejected(_HELD)
         if self._running is None or (self._running[0] != asked and self._running[1].done()):
             self._running = asked, asyncio.create_task(self._run(asked))
         running = step, task = self._running
