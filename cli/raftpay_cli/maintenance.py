@@ -44,7 +44,8 @@ def maintenance(settings: Settings, length: str | None, reason: str, end: bool) 
     if problem:
         raise NotCommitted(f"the cluster has recorded it, but a standby may not know: {problem}")
     what = "Automatic steps are" if in_cluster else "A standby's self-promotion is"
-    told = f"{what} paused until {second(until_ns)} UTC." if seconds else f"{what} no longer paused."
+    ended = f"{what} no longer paused." if in_cluster else "The backup target has no pause any more."
+    told = f"{what} paused until {second(until_ns)} UTC." if seconds else ended
     settings.settle(told)
     value = {"until": until_ns or None, "in_cluster": in_cluster, "in_target": in_target}
     emit(value, is_json=settings.is_json, table=lambda: [told])
@@ -83,6 +84,7 @@ def _tell_cluster(settings: Settings, seconds: int, reason: str, *, in_target: b
         statuses = [node.status for node in settings.view(timeout_s=2.0).nodes if not node.is_down]
         if all(status is not None and not status.epoch.is_open for status in statuses):
             say("No node of an open ledger answers, so nothing changes for spares. Repeat this once one does.")
+            say("A pause that the cluster has logged still holds the standby back: see `raftpay standby status`.")
             return False
     with open_client(settings, follows_switch=True) as client:
         client.pause_automation(seconds, reason)

@@ -42,8 +42,12 @@ def not_admitted(status: NodeStatus) -> str:
 
 
 def maintenance(status: NodeStatus) -> str:
-    if not status.leads or (pause := status.pause) is None:
+    if not status.leads:
         return ""
+    if (pause := status.pause) is None:
+        # A pause may be in the backup target alone, where only an armed standby sees it.
+        arming = _following(status).arming
+        return f"This standby says: {arming.held_back}" if arming and arming.state == "paused" else ""
     told = f"They are paused until {utc_text(pause.until_ns)} UTC, by {pause.by}"
     return f"{told}: {pause.reason}" if pause.reason else told
 

@@ -116,7 +116,7 @@ REPORTED = [
     ("standby_unusable", 0, lambda s: standby(s, has_other_cas=True)),
     ("standby_uninformed", 0, lambda s: standby(s).says("n2", **UNINFORMED)),
     ("promotion_held_back", 0, lambda s: armed(s, "armed", "start n3")),
-    (None, 0, lambda s: armed(s, "paused", "it is paused")),
+    ("maintenance", 0, lambda s: armed(s, "paused", "it is paused")),
     (None, 0, lambda s: armed(s, "armed", "")),
     ("client_certificate_expiring", 0, lambda s: s.says(ALL, expiring_clients=[ExpiringClient("admin", 86_400)])),
     ("relay_stuck", 0, lambda s: s.says(ALL, relays=endpoint(state="stopped", silent_s=90))),

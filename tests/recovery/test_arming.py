@@ -5,9 +5,11 @@ from msgspec.structs import replace
 
 from raftpay.config import parse, render_local
 from raftpay.errors import CorruptionError, Rejected, StorageError
+from raftpay.local.ports import free_pairs
 from raftpay.recovery.arming import Arming, ArmingRecord, pause_promotion
 from raftpay.recovery.stores.store import FolderStore
 from raftpay_cli.disarming import disarm_for
+from raftpay_cli.root import run
 
 ARMED = Arming(standby=2, origin=1, silence_s=60, by="alice")
 DECIDED = replace(ARMED, evidence="it was silent")
@@ -61,6 +63,16 @@ def test_without_an_armed_standby_a_restore_only_reads(tmp_path):
     restore(tmp_path)
 
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("words", ["--end", "--for 1m"])
+def test_without_nodes_a_pause_in_the_log_is_not_said_to_have_ended(record, tmp_path, capsys, words):
+    nodes = render_local(cluster_id="pay", ports=free_pairs(3))
+    (tmp_path / "cluster.toml").write_text(f'{nodes}[backup]\ntarget = "{tmp_path.as_uri()}"\n')
+
+    assert run(["--config", f"{tmp_path}/cluster.toml", "maintenance", *words.split()]) == 0
+
+    assert "still holds the standby back" in " ".join(capsys.readouterr().err.split())
 
 
 def test_a_mount_point_without_its_volume_takes_no_pause(tmp_path):
