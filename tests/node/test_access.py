@@ -59,6 +59,13 @@ async def level(cluster: Cluster) -> None:
     await until(lambda: all(node.raft.applied_index >= committed for node in nodes))
 
 
+@pytest.fixture
+def no_hang_ups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each second a node hangs up on revoked callers, whose next request would then be refused at the login."""
+    monkeypatch.setattr("raftpay.fronts.rpc.LOOK_EVERY_S", 3600.0)
+
+
+@pytest.mark.usefixtures("no_hang_ups")
 def test_a_token_works_until_it_is_taken_back_on_open_connections_too(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, admin, tls):
@@ -95,6 +102,7 @@ def test_a_token_works_until_it_is_taken_back_on_open_connections_too(tmp_path: 
     run_scenario(scenario)
 
 
+@pytest.mark.usefixtures("no_hang_ups")
 def test_access_that_a_restore_brings_back_ends_before_the_books_open(tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, admin, tls):
