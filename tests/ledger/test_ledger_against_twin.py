@@ -8,7 +8,6 @@ import os
 import secrets
 from collections import Counter
 from collections.abc import Iterable
-from functools import cache
 from random import Random
 
 import pytest
@@ -128,7 +127,6 @@ LedgerAgainstTwin.TestCase.settings = settings(
 TestLedgerAgainstTwin = LedgerAgainstTwin.TestCase
 
 
-@cache
 def counts_of_run(seed: int) -> Counter[str]:
     """Plays a run of commands drawn with the seed, longer batches among them, and counts the results."""
     kind = CardMaker if seed >= 100 and seed % 4 != 3 else CommandMaker
@@ -148,22 +146,22 @@ def counts_of_run(seed: int) -> Counter[str]:
     pair.check_replay(dice)
     pair.check_images()
     pair.check_fork(dice)
+    assert pair.counts["segments dropped"] > 0
     return pair.counts
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [*SEEDS, *FRESH_SEEDS])
+@pytest.mark.parametrize("seed", FRESH_SEEDS or SEEDS[-1:])
 def test_a_run_of_commands_is_answered_as_the_twin_answers_it(seed: int) -> None:
-    counts = counts_of_run(seed)
-
-    assert counts["transfer created"] > 0
-    assert counts["segments dropped"] > 0
+    assert counts_of_run(seed)["transfer created"] > 0
 
 
-@pytest.mark.parametrize("kind", ENUMS)
-def test_the_runs_reach_every_result(kind: str) -> None:
-    counts = sum((counts_of_run(seed) for seed in SEEDS), Counter())
+def test_the_runs_reach_every_result() -> None:
+    """One test, because each worker that got a part of it would play all the runs."""
+    runs = [counts_of_run(seed) for seed in SEEDS]
+    counts = sum(runs, Counter())
 
-    missing = [result.name.lower() for result in ENUMS[kind] if not counts[f"{kind} {result.name.lower()}"]]
-    assert missing == []
-    assert kind != "transfer" or counts["transfer created"] > sum(counts.values()) // 5
+    assert all(run["transfer created"] for run in runs)
+    results = [f"{kind} {result.name.lower()}" for kind, enum in ENUMS.items() for result in enum]
+    assert [result for result in results if not counts[result]] == []
+    assert counts["transfer created"] > sum(counts.values()) // 5
