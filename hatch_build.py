@@ -10,6 +10,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -44,17 +45,18 @@ def portable_tag(modules: list[Path]) -> str | None:
 
 
 def build(root: Path) -> list[Path]:
-    """Compiles the modules. Returns all of them or none, as raftpay uses them."""
-    modules = []
-    for source in sorted((root / FOLDER).glob("*.pyx")):
-        if (module := compiled(source)) is None:
-            return []
-        modules.append(module)
-    return modules
+    """Compiles the modules side by side. Returns all of them, or none after a warning: raftpay uses all or none."""
+    try:
+        with ThreadPoolExecutor(os.cpu_count()) as threads:
+            return list(threads.map(compiled, sorted((root / FOLDER).glob("*.pyx"))))
+    except (OSError, subprocess.CalledProcessError) as error:
+        reason = (getattr(error, "stderr", "") or str(error)).strip()
+        print(f"raftpay is not compiled and will be several times slower: {reason}", file=sys.stderr)
+        return []
 
 
-def compiled(source: Path) -> Path | None:
-    """Compiles a module unless it is newer than its sources. Returns None, after a warning, if that is impossible.
+def compiled(source: Path) -> Path:
+    """Compiles a module unless it is newer than its sources. Raises OSError and CalledProcessError.
 
     NAME.pyx includes NAME_*.pxi. CFLAGS in the environment are added to the compiler's.
     """
@@ -76,11 +78,9 @@ def compiled(source: Path) -> Path | None:
                 [*compiler, *flags, str(translated), "-o", str(made)],
             ):
                 subprocess.run(command, check=True, capture_output=True, text=True)
-        except (OSError, subprocess.CalledProcessError) as error:
-            reason = (getattr(error, "stderr", "") or str(error)).strip()
-            print(f"raftpay is not compiled and will be several times slower: {reason}", file=sys.stderr)
+        except (OSError, subprocess.CalledProcessError):
             module.unlink(missing_ok=True)
-            return None
+            raise
         # A running node keeps the module that it has loaded.
         made.replace(module)
     return module
