@@ -243,7 +243,9 @@ COMPACTING = (
 
 
 @pytest.mark.long
-def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: RunCluster) -> None:
+def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: RunCluster, monkeypatch) -> None:
+    monkeypatch.setattr("raftpay.archive.index.accounts.AccountRuns.width", 2)
+
     async def scenario() -> None:
         async with run_cluster(COMPACTING, start=False) as cluster:
             sizes = WindowSizes(block_entries=200, segment_entries=2000)
@@ -266,6 +268,7 @@ def test_a_node_that_was_away_fetches_the_segments_that_it_lacks(run_cluster: Ru
             await until(lambda: back.raft.applied_index == leader.raft.applied_index)
 
             await until(lambda: not back.replica.archive.index.has_work)
+            await until(lambda: back.replica.archive.by_account.segments >= 8)
             assert len(back.replica.archive.index.runs[0].segments) == 4
             assert back.raft.snapshot_index > 1
             assert back.replica.snapshots.newest is not None
