@@ -69,8 +69,10 @@ class Gateway:
         more_paths = [route.path for route in more_routes]
         self._site = Site(has_tokens=self.has_tokens, more_paths=more_paths, prefix=options.prefix)
         self._paths = Paths((*ROUTES, *more_routes))
-        # By token. Until that is accepted, a request counts for its address.
+        # By token.
         self._requests, self._body_bytes, self._unread_bytes = Shares(), Shares(), Shares()
+        # Requests whose token is not accepted yet, by address. Four addresses can fill it, so it is a limit of its own.
+        self._strangers = Shares()
         self.connections: Final = Connections()
         self._admission, self._exposure = Admission(options.lineage), ExposureWarning()
 
@@ -91,7 +93,7 @@ class Gateway:
 
     @property
     def is_busy(self) -> bool:
-        return self._requests.total > 0
+        return self._requests.total + self._strangers.total > 0
 
     def end_streams(self) -> None:
         """Also ends long polls, and each connection after its next reply."""
@@ -126,7 +128,7 @@ class Gateway:
                 await self._log_in(request, token)
             if has_tokens and request.transport is not None:
                 self.connections.assign(request.transport, token)
-            self._count_request(token)
+            self._count_request(self._requests, token)
             try:
                 work = self._serve(request, route, id_, token, lineage=lineage)
                 return await (self._time.run(token, work) if has_tokens else work)
@@ -136,16 +138,16 @@ class Gateway:
             raise self._problem_of(error, token, lineage) from error
 
     async def _log_in(self, request: web.BaseRequest, token: str) -> None:
-        self._count_request(source := source_of(request, self.options.trusted_proxies))
+        self._count_request(self._strangers, source := source_of(request, self.options.trusted_proxies))
         try:
             await self._clients.logins.check(token, source)
         finally:
-            self._requests.add(source, -1)
+            self._strangers.add(source, -1)
 
-    def _count_request(self, caller: str) -> None:
-        if not self._requests.has_room(caller, 1, self.options.limits.connections_max):
+    def _count_request(self, requests: Shares, caller: str) -> None:
+        if not requests.has_room(caller, 1, self.options.limits.connections_max):
             raise _busy()
-        self._requests.add(caller, 1)
+        requests.add(caller, 1)
 
     async def _serve(
         self, request: web.BaseRequest, route: Route, id_: str, token: str, *, lineage: int | None

@@ -8,11 +8,12 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
+from aiohttp.test_utils import make_mocked_request
 
 from raftpay import Account
 from raftpay.errors import Rejected
 from raftpay.gateway import server
-from raftpay.gateway.gateway import Options
+from raftpay.gateway.gateway import Gateway, Options
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.logins import Logins
 from raftpay.gateway.problems import ProblemError
@@ -70,6 +71,33 @@ def test_whoever_has_most_connections_makes_room(secure_cluster, admin, has_toke
             opened = web.make(f"/v1/accounts/room{has_token}", currency="EUR")
 
             assert next(events)["data"]["account"]["id"] == opened["id"]
+
+
+def test_wrong_tokens_that_wait_for_their_try_keep_no_accepted_one_out(secure_cluster, admin):
+    right, limits = admin.add_access("regular", Role.READER), Limits(connections_max=4, failed_login_pause_s=60)
+    options = Options(secure_cluster.addresses, server.nodes_ca_of(secure_cluster.config.certificate), limits=limits)
+
+    async def main():
+        async def status(token, host):
+            request = make_mocked_request("GET", "/v1/units", {"Authorization": f"Bearer {token}"})
+            return (await gateway(request.clone(remote=f"192.0.2.{host}"))).status
+
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback((gateway := Gateway(options)).close)
+            assert await status(right, 9) == 200
+            assert [await status("first.guess", host) for host in range(4)] == [401] * 4
+            hosts = [0, 0, 0, 0, 1, 1, 2, 3]
+            waiting = [asyncio.create_task(status(f"{number}.guess", host)) for number, host in enumerate(hosts)]
+            await asyncio.sleep(0)
+            try:
+                assert (gateway.is_busy, await status(right, 9)) == (True, 200)
+            finally:
+                for task in waiting:
+                    task.cancel()
+                await asyncio.wait(waiting)
+            assert not gateway.is_busy
+
+    asyncio.run(main())
 
 
 def test_a_token_with_much_work_waits_for_another():
