@@ -32,7 +32,7 @@ from raftpay.ledger.types import (
     Transfer,
     TransferFlag,
 )
-from raftpay.service.weights import check_legs, check_pairs, copied_bytes, heavy_kib
+from raftpay.service.weights import CONTINUING, check_chains, check_legs, check_pairs, copied_bytes, heavy_kib
 
 # Events that are no longer than this on average are not examined further: their texts can do no harm.
 _SHORT_EVENT_BYTES: Final = 256
@@ -153,6 +153,8 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
     if count:
         encoded = b"\x92\x02" + events
         if flags & (HAS_METADATA | HAS_VALUE_DATE | _LATER_FLAGS):
+            if flags & CONTINUING and flags & TransferFlag.LINKED and 2 * count > BATCH_EVENTS_MAX:
+                check_chains(_transfers_decoder.decode(events))
             return _checked(encoded, count, flags=flags)
         return CheckedRequest(msgspec.Raw(encoded), len(encoded), count, is_plain=not flags & TARGETED)
     try:
@@ -160,7 +162,9 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
         transfers = _transfers_decoder.decode(events)
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Transfer)) from error
-    return _checked(b"\x92\x02" + _cut(events, transfers), len(transfers), flags=_flags_of(transfers))
+    if (flags := _flags_of(transfers)) & CONTINUING:
+        check_chains(transfers)
+    return _checked(b"\x92\x02" + _cut(events, transfers), len(transfers), flags=flags)
 
 
 def check_create_transactions(events: Buffer) -> CheckedRequest:

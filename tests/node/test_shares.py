@@ -195,6 +195,23 @@ def test_a_batch_that_would_take_too_long_to_decode_is_refused():
         check_create_transactions(encode([["t", [LEG], [[""]] * (ITEMS_MAX + 1)]]))
 
 
+@pytest.mark.parametrize("flags", [TransferFlag.ADJUST, TransferFlag.POST_PENDING | TransferFlag.KEEP_REST])
+@pytest.mark.parametrize("reference", ["", "x" * 141], ids=["scanned", "decoded"])
+def test_a_chain_that_continues_holds_has_no_more_events_than_any_other(flags, reference):
+    """With the most metadata its page was longer than a client takes, so no reader got past it."""
+
+    def chain(count):
+        return [
+            Transfer(f"a{left}", "", "", 1, flags=flags | TransferFlag.LINKED * bool(left), target_id="hold")
+            for left in reversed(range(count))
+        ]
+
+    last = Transfer("last", "alice", "bob", 1, reference=reference)
+    assert check_create_transfers(encode([*chain(4095), *chain(4094), last])).event_count == 8190
+    with pytest.raises(TooLargeError, match="chain of 8192"):
+        check_create_transfers(encode([*chain(4096), last]))
+
+
 def test_an_update_that_is_too_long_is_rejected_and_not_in_doubt(run_cluster):
     async def scenario():
         async with run_cluster() as cluster, AsyncClient(cluster.config.client_addresses) as client:
