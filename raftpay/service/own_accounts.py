@@ -19,6 +19,7 @@ from raftpay.ledger import (
     Account,
     AccountFlag,
     AccountRecord,
+    Condition,
     CreateAccounts,
     CreateTransactions,
     CreateTransferResult,
@@ -33,11 +34,32 @@ from raftpay.ledger.rules.create_transactions import completed
 from raftpay.ledger.rules.permissions import OF_FOREIGN_CREDIT, is_theirs
 from raftpay.operations import Operation, Operations
 from raftpay.service.requests import CheckedRequest
+from raftpay.wire.rpc import array_length
 
 # The accounts that a request uses; None if it concerns all. Any: the request type of its row.
 Uses = Callable[[Any], Iterable[str]] | None
 
-_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | CreateTransactions).decode
+
+class _Outline(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A transaction whose conditions and metadata stay encoded, because they can take most of the time to decode."""
+
+    id: str
+    legs: list[Transfer] = []
+    conditions: msgspec.Raw = msgspec.Raw(b"\x90")
+    metadata: msgspec.Raw = msgspec.Raw()
+    reverses: str = ""
+
+    @property
+    def has_conditions(self) -> bool:
+        return array_length(memoryview(self.conditions)) > 0
+
+
+class _Outlines(msgspec.Struct, frozen=True, array_like=True, tag=CreateTransactions.__struct_config__.tag):
+    events: list[_Outline]
+
+
+_batch_of: Final = msgspec.msgpack.Decoder(CreateAccounts | CreateTransfers | _Outlines).decode
+_conditions_in: Final = msgspec.msgpack.Decoder(list[Condition]).decode
 # The ids that `raftpay pay` makes (payments/register.py, ids.py). They are predictable, and taking one blocks a file.
 _OF_PAY: Final = re.compile(r"(file|name|run|through|done|ids|again|like:\d+):[0-9a-f]{24}|[0-9a-f]{32}:\d+:\d+$")
 # The ids of an ISO 20022 message name the account whose owner alone may use them (payments/iso20022/booking.py). That
@@ -76,7 +98,7 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
         return batch.events
     # A condition can break the chain after its last leg.
     return [
-        replace(leg, flags=leg.flags | _LINKED) if event.conditions else leg
+        replace(leg, flags=leg.flags | _LINKED) if event.has_conditions else leg
         for event in batch.events
         for leg in completed(event.id[: ID_LENGTH_MAX + 1], event.legs, None)
     ]
@@ -85,9 +107,9 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
 def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
     """The ids of its transactions that undo another one if conditions are met, each with the id of that."""
     # Each of them weighs as much as the most legs.
-    if request.event_count < LEGS_MAX or not isinstance(batch := _batch_of(request.encoded), CreateTransactions):
+    if request.event_count < LEGS_MAX or not isinstance(batch := _batch_of(request.encoded), _Outlines):
         return []
-    return [(event.id, event.reverses) for event in batch.events if event.reverses and event.conditions]
+    return [(event.id, event.reverses) for event in batch.events if event.reverses and event.has_conditions]
 
 
 def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
@@ -105,12 +127,12 @@ def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:
             yield event.credit_account
 
 
-def used_by_transactions(request: CreateTransactions) -> Iterator[str]:
+def used_by_transactions(request: _Outlines) -> Iterator[str]:
     for event in request.events:
         if message := _OF_MESSAGE.fullmatch(event.id):
             yield message[1]
         yield from used_by_transfers(event.legs)
-        yield from (condition.account_id for condition in event.conditions)
+        yield from {condition.account_id: None for condition in _conditions_in(event.conditions)}
 
 
 def used_by_accounts(request: CreateAccounts) -> Iterator[str]:

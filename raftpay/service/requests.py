@@ -7,6 +7,7 @@ commands are decoded and applied in replica/machine.py.
 
 import re
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -24,6 +25,7 @@ from raftpay.ledger.types import (
     COMMAND_VERSION_MIN,
     CURRENCY_LENGTH_MAX,
     ID_LENGTH_MAX,
+    METADATA_BYTES_MAX,
     REFERENCE_LENGTH_MAX,
     Account,
     Condition,
@@ -204,9 +206,18 @@ def _cut(events: Buffer, decoded: Sequence[Account | Transfer]) -> Buffer:
     The ledger gives the same result for what is left: it is just as invalid, and just as different from everything that
     exists.
     """
-    if len(events) <= _SHORT_EVENT_BYTES * len(decoded):
+    if len(events) <= _SHORT_EVENT_BYTES * len(decoded) or not _has_overlong(events, decoded):
         return events
     return encode_events([_with_cut_texts(event) for event in decoded])
+
+
+def _has_overlong(events: Buffer, decoded: Sequence[Account | Transfer]) -> bool:
+    """Invalid metadata that is no longer than valid metadata does no harm, and finding it is slow."""
+    return max(map(len, _raw_list_decoder.decode(events)), default=0) > METADATA_BYTES_MAX or any(
+        max(map(len, map(attrgetter(name), decoded))) > length + 1
+        for name, length in _TEXT_LENGTHS.items()
+        if decoded and hasattr(decoded[0], name)
+    )
 
 
 def _with_cut_texts(event: Account | Transfer) -> Account | Transfer:
