@@ -223,6 +223,19 @@ def test_a_new_leader_finishes_the_promotion_logs_its_evidence_and_admits_only_i
         assert steps["take_over"].endswith("s while the backup target worked; lease 2 s; armed by alice")
 
 
+def test_an_earlier_loss_that_nobody_has_admitted_is_not_admitted_with_it():
+    with two_sites() as sites:
+        sites.change(admits=True)
+        sites.lose()
+        assert sites.until(sites.has_decided)
+        for member in sites.standby.members:
+            machine = member.life.replica.machine
+            machine.epoch = structs.replace(machine.epoch, lineage=9)
+
+        assert sites.until(sites.is_open)
+        assert sites.status().epoch.is_admitted is False
+
+
 def test_a_false_alarm_ends_as_a_switch():
     with two_sites() as sites:
         assert sites.until(sites.is_open)
