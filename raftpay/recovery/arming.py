@@ -126,7 +126,9 @@ def pause_promotion(config: ClusterConfig, until_ns: int) -> str:
         raise StorageError(f"{urls[0]} has no backup, as this machine sees it. Is it mounted here?")
     records = [ArmingRecord(store, config.cluster_id) for store in stores]
     before = [record.change(lambda old: replace(old, paused_until_ns=until_ns)) for record in records]
-    return next((f"Before this, {old.decision}. No pause undoes that." for old in before if old.decision and until_ns), "")
+    return next(
+        (f"Before this, {old.decision}. No pause undoes that." for old in before if old.decision and until_ns), ""
+    )
 
 
 def _checked(text: bytes) -> bytes:
