@@ -7,6 +7,7 @@ none.
 import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import date, timedelta
 from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -30,6 +31,7 @@ MUCH: Final = {f"{key:x}": "é" * 28 for key in range(16)}
 _LITTLE: Final = dict.fromkeys(MOST, "v")
 _WHOLES: Final = FULL // LEGS_MAX
 _LEG: Final = Transfer("", "shop:a", "shop:b", 1)
+_HOLD: Final = Transfer("", "shop:a", "shop:b", 1, flags=TransferFlag.PENDING)
 _PAYROLLS: Final = [f"payroll-{number}" for number in range(_WHOLES)]
 _LEGS: Final = [f"{id_}/{index}" for id_ in _PAYROLLS for index in range(LEGS_MAX)]
 _ACCOUNTS: Final = [f"shop:{number}" for number in range(1000)]
@@ -49,6 +51,14 @@ def _batch(make: Callable[[], object], size: int = FULL) -> Callable[[], list[by
 
 def _refund(target_id: str, amount: int = 1, flags: int = 0) -> Transfer:
     return Transfer(_id(), "", "", amount, flags=TransferFlag.REVERSAL | flags, target_id=target_id)
+
+
+def _adjustment(hold_id: str, flags: int = 0) -> Transfer:
+    return Transfer(_id(), "", "", 1, flags=TransferFlag.ADJUST | flags, target_id=hold_id)
+
+
+def _dated(days: int) -> Transfer:
+    return Transfer(_id(), "shop:a", "shop:b", 1, value_date=date(2024, 1, 1) + timedelta(days))
 
 
 def _payrolls(ids: Sequence[str], leg: Transfer = _LEG) -> list[Transaction]:
@@ -103,6 +113,7 @@ CASES: Final = [
     _shop("balances", "", lambda: [{"prefix": "shop:", "depth": 64, "value_date": "2149-01-01"}]),
     _shop("value_transfers", "", lambda: [{"account_id": "shop:b", "limit": FULL}]),
     _shop("related_transfers", "", lambda: ["pool"]),
+    _shop("related_transfers", "a hold of many adjustments", lambda: ["tab"]),
     Case("period"),
     Case("set_day_offset", "", lambda: [60]),
     Case("close_period", "", lambda: ["2024-01-31"]),
@@ -134,6 +145,9 @@ CASES: Final = [
     ),
     _shop("update_account", "", lambda: ["shop:0", MOST | dict.fromkeys(map(str, range(10, 10**5)))]),
     _shop("create_transfers", "one refund of many", _batch(lambda: _refund("pool"), 1)),
+    _shop("create_transfers", "one adjustment of many", _batch(lambda: _adjustment("tab"), 1)),
+    _shop("create_transfers", "too long a chain", _batch(lambda: _adjustment("tab", TransferFlag.LINKED)), "too_large"),
+    _shop("create_transfers", "adjustments of 128 MB", _batch(lambda: _adjustment("holds/0"))),
     _shop("create_transfers", "refunds of sealed rows", lambda: [[_refund(id_, 0) for id_ in _LEGS]]),
     _shop("create_transfers", "8 MB", _batch(lambda: Transfer(_id(), "shop:a", "shop:b", 1, metadata=MUCH))),
     _shop(
@@ -155,13 +169,7 @@ CASES: Final = [
     Case("operate+echo", "", lambda: [2, "shop:0"]),
     Case("close_period+echo", "", lambda: ["2024-01-31"]),
     # Last, because what they make stays in memory.
-    _shop(
-        "create_transactions",
-        "holds",
-        lambda: [
-            _payrolls([_id() for _ in range(_WHOLES)], Transfer("", "shop:a", "shop:b", 1, flags=TransferFlag.PENDING))
-        ],
-    ),
+    _shop("create_transactions", "holds", lambda: [_payrolls([_id() for _ in range(_WHOLES)], _HOLD)]),
     _shop(
         "create_accounts", "8 MB", _batch(lambda: Account(f"shop:{_id()}", "EUR", flags=_NO_OVERDRAFT, metadata=MUCH))
     ),
@@ -179,6 +187,12 @@ def costly_cluster(folder: Path, settings: str = "") -> Iterator[tuple[LocalClus
         assert client.create_accounts([Account(id_, "EUR") for id_ in ("shop:a", "shop:b", "other:a", "other:b")])
         assert client.create_transfer(Transfer("pool", "other:a", "shop:a", 10**12))
         assert client.create_transfers([_refund("pool") for _ in range(4 * FULL)])
+        shop = client.add_access("shop", Role.PAYER, accounts="shop:")
+        with Client(cluster.addresses, certificate=cluster.config.certificate, token=shop, deadline_s=120) as maker:
+            assert maker.create_transfer(Transfer("tab", "shop:a", "shop:b", 1, flags=TransferFlag.PENDING))
+            assert maker.create_transactions(_payrolls(["holds"], _HOLD))
+        assert client.create_transfers([_adjustment("tab") for _ in range(FULL)])
+        assert client.create_transfers([_dated(days) for days in range(512)])
         assert client.create_transactions(_payrolls(_PAYROLLS))
         _before_chain.append(client.changes_page("end").cursor)
         # Each inherits the metadata of its target.
@@ -192,7 +206,7 @@ def costly_cluster(folder: Path, settings: str = "") -> Iterator[tuple[LocalClus
         assert cluster.config.certificate is not None
         with sender(cluster.address(cluster.wait_leader()), cluster.config.certificate, "") as send:
             send("report_relay", [_report("first")])
-        yield cluster, client.add_access("shop", Role.PAYER, accounts="shop:")
+        yield cluster, shop
 
 
 @contextmanager
