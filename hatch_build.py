@@ -21,6 +21,8 @@ from packaging.tags import sys_tags
 # The oldest that all 64-bit machines have a tag for.
 GLIBC_MINOR_MIN = 17
 FOLDER = Path("raftpay", "native")
+# Read before any thread starts: sysconfig hands out its table while it is still filling it.
+SUFFIX, LINKER = sysconfig.get_config_vars("EXT_SUFFIX", "LDSHARED")
 
 
 class NativeBuildHook(BuildHookInterface[Any]):
@@ -60,14 +62,14 @@ def compiled(source: Path) -> Path:
 
     NAME.pyx includes NAME_*.pxi. CFLAGS in the environment are added to the compiler's.
     """
-    module = source.with_suffix(sysconfig.get_config_var("EXT_SUFFIX"))
+    module = source.with_suffix(SUFFIX)
     sources = [source, *sorted(source.parent.glob(f"{source.stem}_*.pxi"))]
     if module.exists() and all(module.stat().st_mtime > path.stat().st_mtime for path in sources):
         return module
     with tempfile.TemporaryDirectory(dir=source.parent) as folder:
         translated, made = Path(folder, "module.c"), Path(folder, module.name)
         # Without the folders of this machine's Python.
-        compiler = [word for word in shlex.split(sysconfig.get_config_var("LDSHARED")) if "-rpath," not in word]
+        compiler = [word for word in shlex.split(LINKER) if "-rpath," not in word]
         # NDEBUG removes the asserts in Python's C headers, not ours.
         flags = ["-O3", "-fPIC", "-DNDEBUG", "-I", sysconfig.get_path("include")]
         crc = crc32(b"".join(path.read_bytes() for path in sources))
