@@ -78,7 +78,7 @@ class RelayRecord(Struct, frozen=True):
 class RelayReply(Struct, frozen=True):
     """lineage: of the ledger. is_kept: False if the cluster does not store this endpoint, or not yet.
 
-    namesake: if there is no record, that of the same endpoint with another token or another target.
+    namesake: if there is no record, that of the same endpoint with another token or target, or one that is not stored.
     """
 
     lineage: int = 0

@@ -3,6 +3,7 @@
 1. Storing takes a right of its own. The key has the caller's name, so none can move the position of another.
 2. A report is also a lease. Another relay gets it once it has ended, and only if that relay has seen the last position.
 3. Reports leave no event. What an admin orders is a logged act.
+4. A position that may not be stored stays in the leader's memory, for a relay that comes back without its folder.
 """
 
 import time
@@ -107,6 +108,8 @@ class Relays:
     def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
         self._replica, self._ledger, self._group_commit = replica, replica.ledger, group_commit
         self._table = RelayTable(replica)
+        # By owner, then by key.
+        self._unstored: dict[str, dict[str, RelayRecord]] = {}
 
     def report(self, call: Call, asked: RelayReport) -> None:
         # Not guarded like a payment: a relay must go on after a loss, to tell its receivers.
@@ -117,17 +120,21 @@ class Relays:
 
         def reply(*, is_kept: bool = True) -> RelayReply:
             record = self._table.get(key)
-            namesake = None if record else self._namesake(call, asked)
+            namesake = None if record else self._unstored.get(owner, {}).get(key) or self._namesake(call, asked)
             return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake)
 
         may_store = self._replica.raft.command_version >= SETTINGS_VERSION and may_relay(
             call.caller, self._ledger.access
         )
         if not may_store or (found is None and self._is_full(owner)):
+            own = self._unstored.setdefault(owner, {})
+            if asked.progress and (key in own or len(own) < ENDPOINTS_OF_OWNER_MAX):
+                own[key] = RelayRecord(owner, asked.name, asked.target, "", 0, False, asked.progress, RelayOrders())
             call.answer(reply(is_kept=False))
         elif asked.progress is None or (found and not _may_write(asked, found)):
             call.answer(reply())
         else:
+            self._unstored.get(owner, {}).pop(key, None)
             now, orders = self._table.now(), found.orders if found else RelayOrders()
             new = RelayRecord(
                 owner, asked.name, asked.target, asked.holder, now, not asked.is_leaving, asked.progress, orders

@@ -122,6 +122,9 @@ def test_a_token_without_the_right_writes_nothing_and_its_relay_uses_the_folder(
                         await shop.wait(id_)
 
                 assert (shop.ids, await listed(ledger)) == (["funds", "t1", "t2"], [])
+                await pay(ledger.admin, "meanwhile")
+                async with relaying(plain, tmp_path / "other host", shop.table(after="end")):
+                    await shop.wait("meanwhile")
                 with pytest.raises(Rejected, match="only a reader"):
                     await ledger.admin.add_access("other", Role.PAYER, extra=["relay"])
 
