@@ -47,7 +47,7 @@ SCRIPT = """
     bench compare | bench.json bench.json
     member list |
     member lead | n2
-    member replace | n3
+    member replace | n3 --with n4=127.0.0.2
     maintenance | --end
     backup now | --to TARGET
     backup list | --from TARGET
@@ -71,7 +71,7 @@ SCRIPT = """
     cert show | --config pay/cluster.toml
 """
 # Their keys are the user's data.
-MAPS = ("metadata", "rejected_by_result", "errors")
+MAPS = ("metadata", "rejected_by_result", "errors", "latencies", "peers", "found.members")
 
 
 def blocks():
