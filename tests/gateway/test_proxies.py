@@ -1,11 +1,14 @@
 """What proxies and their probes need of a gateway. test_nginx.py has a real one."""
 
+import json
 import logging
+import urllib.request
 
 import pytest
 from aiohttp.test_utils import make_mocked_request
 
-from raftpay.errors import ConfigError
+from raftpay.client.echoes import EchoClient
+from raftpay.errors import ConfigError, NotCommitted
 from raftpay.gateway.gateway import Options
 from raftpay.gateway.limits import Limits
 from raftpay.gateway.paths import check_prefix
@@ -93,10 +96,27 @@ def test_a_long_poll_ends_before_a_proxy_gives_up(cluster):
         assert web.get("/v1/changes?after=end&wait=60") == web.get("/v1/changes?after=end")
 
 
-def test_by_default_a_long_poll_lasts_as_long_as_its_caller_may_ask(web):
-    parameters = web.get("/openapi.json")["paths"]["/v1/changes"]["get"]["parameters"]
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_long_poll_breaks_its_silence_and_waits_on(cluster, monkeypatch, is_lost):
+    monkeypatch.setattr("raftpay.gateway.api.changes._POLL_SILENCE_S_MAX", 0.0)
 
-    assert [one["schema"]["maximum"] for one in parameters if one["name"] == "wait"] == [Limits().wait_s_max]
+    async def fail(*_, **__):
+        raise NotCommitted("no leader")
+
+    with in_thread(Options(cluster.addresses)) as web:
+        end = web.get("/v1/changes?after=end")["next"]
+        with urllib.request.urlopen(f"{web.url}/v1/changes?after={end}&wait=60") as reply:
+            assert reply.read(1) == b" "
+            if is_lost:
+                monkeypatch.setattr(EchoClient, "changes_page", fail)
+            else:
+                web("PUT", "/v1/accounts/late-in-a-poll", {"currency": "EUR"})
+            page = json.load(reply)
+
+    if is_lost:
+        assert page == {"items": [], "next": end, "is_end": False}
+    else:
+        assert [item["account"]["id"] for item in page["items"]] == ["late-in-a-poll"]
 
 
 def test_an_event_source_hears_of_an_outage_by_an_event_and_keeps_its_place(web):

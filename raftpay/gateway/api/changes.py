@@ -17,12 +17,14 @@ from raftpay.gateway.asked import Asked
 from raftpay.gateway.feeds import PULSE_S, Events
 from raftpay.gateway.fields import Limit
 from raftpay.gateway.problems import Problem, problem_of
-from raftpay.gateway.routes import HEADERS, Call, route
+from raftpay.gateway.routes import HEADERS, JSON, Call, route
 
 _EVENT_STREAM: Final = "text/event-stream"
 _STREAM_PATH: Final = "/v1/changes/stream"
 # Proxies close a connection that is silent for long.
 _SILENCE_S_MAX: Final = 10.0
+# Of a long poll. Until then an error can still be a status.
+_POLL_SILENCE_S_MAX: Final = 50.0
 
 After = Annotated[str, Meta(max_length=200, description="A cursor, `start` or `end`.", examples=["start"])]
 Internal = Annotated[bool, Meta(description="False leaves out the events that have `is_internal`.")]
@@ -60,8 +62,26 @@ async def list_changes(call: Call, query: ChangesAfter) -> Changes:
     `rewind_to` and `sequence`; with `rewinds`, only that of a lost event does. A wait may end early, with no items: if
     the operator has set a limit, and when the gateway stops.
     """
+    wait_s = min(query.wait, call.limits.wait_s_max)
+    ends_s = asyncio.get_running_loop().time() + wait_s
+    found = await _poll(call, query, query.after, ends_s - max(0.0, wait_s - _POLL_SILENCE_S_MAX))
+    if found.items or wait_s <= _POLL_SILENCE_S_MAX:
+        return found
+    with contextlib.suppress(ConnectionError):
+        # JSON may begin with a space, which keeps proxies waiting.
+        await call.begin(JSON)
+        await call.write(b" ")
+        try:
+            found = await _poll(call, query, found.next, ends_s)
+        except ClientError:
+            # The next poll is told why.
+            found.is_end = False
+        await call.write(msgspec.json.encode(found))
+    return cast(Changes, call.stream)
+
+
+async def _poll(call: Call, query: ChangesAfter, after: str, ends_s: float) -> Changes:
     clock = asyncio.get_running_loop().time
-    after, ends_s = query.after, clock() + min(query.wait, call.limits.wait_s_max)
     while True:
         wait_s = max(0.0, min(ends_s - clock(), PULSE_S))
         page = await call.client.changes_page(
