@@ -151,6 +151,13 @@ class Strikes:
 
     def _fill_all(self, _victim: str) -> None:
         cluster = self._cluster
+        # A node that an earlier fault left behind would have no room to catch up, nor to follow a new leader.
+        index = cluster.wait_answer(cluster.wait_leader()).commit_index
+        cluster.wait(
+            lambda: all(cluster.wait_answer(name).applied_index >= index for name in cluster.names) or None,
+            _FILL_TIMEOUT_S,
+            "a node does not catch up",
+        )
         with self._filled(cluster.names):
             leader = cluster.wait(self._refusing, _FILL_TIMEOUT_S, "no leader says that disks are full", pause_s=0.1)
             self._read("once they were full")

@@ -412,7 +412,8 @@ class Engine:
             self.notes.from_leader(message.note)
             self.membership.promises.note(peer, index=message.held_index)
             self._commit_to(self.following.committed(message.commit_index))
-        note, is_full = self.notes.to_leader(), self.log.journal.is_full
+        lacks_room = self.snapshots is not None and self.snapshots.fetching.lacks_room
+        note, is_full = self.notes.to_leader(), self.log.journal.is_full or lacks_room
         self._send(peer, HeartbeatReply(self.term, message.round, message.sent_us, note, is_full))
 
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:

@@ -61,6 +61,7 @@ class Fetching:
         or loaded. lacking: files that belong to it and are still to be requested. verifying: files of history that
         have arrived and are not yet in place, by the name of their part. damaged: the peers that gave corrupt copies,
         by file name. rejected: the digest of a snapshot that had wrong books, and when to try it again.
+        full_until_s: until when this node counts as full because there was no room for a fetch.
     """
 
     store: SnapshotStore
@@ -77,6 +78,12 @@ class Fetching:
     damaged: dict[str, set[str]] = field(default_factory=dict)
     not_before_s: float = float("-inf")
     rejected: tuple[bytes, float] = (b"", float("-inf"))
+    full_until_s: float = float("-inf")
+
+    @property
+    def lacks_room(self) -> bool:
+        """The journal may have room all the same, but this node can store no entry before it has the snapshot."""
+        return now() < self.full_until_s
 
     def offered(self, leader: str, offer: SnapshotOffer) -> None:
         """A leader offers a snapshot newer than the applied state: fetch it, unless that is already in progress."""
@@ -127,8 +134,8 @@ class Fetching:
         def take(data: bytes, offset: int) -> None:
             try:
                 write_chunk(self.store.disk, part, data, offset)
-            except DiskFullError:
-                self.not_before_s = now() + RETRY_S
+            except DiskFullError as error:
+                self._found_no_room(error)
                 raise
 
         def done(peer: str | None) -> None:
@@ -190,9 +197,12 @@ class Fetching:
             self.verifying.add(part)
             self.run(chain(self.store.receive_file(part, file), self.machine.take_in(waits=False)), done)
 
-    def _wait_for_room(self, error: DiskFullError) -> None:
+    def _found_no_room(self, error: DiskFullError) -> None:
         logger.warning("no disk space for a peer's snapshot, will retry error=%s", error)
-        self.not_before_s = now() + RETRY_S
+        self.not_before_s, self.full_until_s = now() + RETRY_S, now() + 2 * RETRY_S
+
+    def _wait_for_room(self, error: DiskFullError) -> None:
+        self._found_no_room(error)
         self.abandon()
 
     # ---- loading
@@ -257,6 +267,7 @@ class Fetching:
         self.abandon()
         if self.install(info, loaded.take_over):
             self.store.forget(self.store.adopt(info))
+            self.full_until_s = float("-inf")
         else:
             # Usually for lack of room: do not fetch a whole snapshot again with every heartbeat until there is some.
             self.not_before_s = now() + RETRY_S

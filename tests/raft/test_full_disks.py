@@ -3,7 +3,8 @@
 import pytest
 
 from raftpay.storage.sim_disk import PLENTY_BYTES
-from tests.raft.lab import Lab
+from tests.raft.lab import FREQUENT, Lab
+from tests.raft.test_snapshot_rules import leave_behind
 
 
 def fill(lab: Lab, *names: str) -> None:
@@ -73,6 +74,22 @@ def test_a_leader_with_room_takes_writes_only_while_a_majority_has_some(lab: Lab
 
     lab.kill("n2")
     assert disks.blocking == ["n3"]
+
+
+def test_a_follower_without_room_for_a_snapshot_counts_as_full(clock) -> None:
+    leave_behind(lab := Lab(clock, snapshots=FREQUENT))
+    lab.start("n3")
+    fill(lab, "n3")
+    lab.connect_all()
+    lab.kill("n2")
+    disks = lab.members["n1"].engine.full_disks
+    for _ in range(3):
+        lab.run_s(4)
+        assert (disks.blocking, lab.members["n3"].journal.is_full) == (["n3"], False)
+
+    lab.disks["n3"].capacity_bytes = PLENTY_BYTES
+    lab.run_s(6)
+    assert disks.blocking == []
 
 
 @pytest.mark.parametrize("knows_commit", [True, False])
