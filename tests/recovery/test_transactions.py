@@ -49,8 +49,8 @@ def test_a_restore_keeps_them_and_their_cursors_and_gets_back_what_it_lost(tmp_p
     assert raftpay("restore", "--config", str(config), "--from", url).exit_code == 0
 
     with LocalCluster(config.parent) as new, Client(new.addresses, deadline_s=60) as client:
-        assert client.changes_page() == before
-        assert client.changes_page(before.cursor).items == []
+        assert client.changes_page(rewinds=True) == before
+        assert client.changes_page(before.cursor, rewinds=True).items == []
         found = raftpay("reconcile", "--config", str(config), *olds, "--csv", str(tmp_path / "lost.csv"))
         assert raftpay("open", "--yes", "--config", str(config)).exit_code == 0
         printed = [line for line in found.stderr.splitlines() if line.startswith("  raftpay")]
