@@ -209,6 +209,8 @@ def test_what_has_changed_something_ends_with_0_though_the_disk_is_full(full: in
     Path("sale.jsonl").write_text(json.dumps({"transaction": {"id": "loaded", "legs": [leg]}}))
     try:
         for words in CHANGES:
+            if words == "member remove n8":
+                Path(f"{prepared.config_path}.before-n8").replace(prepared.config_path)
             if words.startswith("recover plan"):
                 shutil.copytree(prepared.config.nodes["n1"].data, tmp_path / "n1")
             if words.startswith(("recover apply", "restore")):
