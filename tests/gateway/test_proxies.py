@@ -96,6 +96,12 @@ def test_a_long_poll_ends_before_a_proxy_gives_up(cluster):
         assert web.get("/v1/changes?after=end&wait=60") == web.get("/v1/changes?after=end")
 
 
+def test_by_default_a_long_poll_lasts_as_long_as_its_caller_may_ask(web):
+    parameters = web.get("/openapi.json")["paths"]["/v1/changes"]["get"]["parameters"]
+
+    assert [one["schema"]["maximum"] for one in parameters if one["name"] == "wait"] == [Limits().wait_s_max]
+
+
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_a_long_poll_breaks_its_silence_and_waits_on(cluster, monkeypatch, is_lost):
     monkeypatch.setattr("raftpay.gateway.api.changes._POLL_SILENCE_S_MAX", 0.0)
