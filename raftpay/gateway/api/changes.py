@@ -65,7 +65,7 @@ async def list_changes(call: Call, query: ChangesAfter) -> Changes:
     wait_s = min(query.wait, call.limits.wait_s_max)
     ends_s = asyncio.get_running_loop().time() + wait_s
     found = await _poll(call, query, query.after, ends_s - max(0.0, wait_s - _POLL_SILENCE_S_MAX))
-    if found.items or wait_s <= _POLL_SILENCE_S_MAX:
+    if found.items or wait_s <= _POLL_SILENCE_S_MAX or call.feeds.is_ended:
         return found
     with contextlib.suppress(ConnectionError):
         # JSON may begin with a space, which keeps proxies waiting.
