@@ -53,8 +53,8 @@ def _refund(target_id: str, amount: int = 1, flags: int = 0) -> Transfer:
     return Transfer(_id(), "", "", amount, flags=TransferFlag.REVERSAL | flags, target_id=target_id)
 
 
-def _adjustment(hold_id: str, flags: int = 0) -> Transfer:
-    return Transfer(_id(), "", "", 1, flags=TransferFlag.ADJUST | flags, target_id=hold_id)
+def _adjustment(hold_id: str) -> Transfer:
+    return Transfer(_id(), "", "", 1, flags=TransferFlag.ADJUST, target_id=hold_id)
 
 
 def _dated(days: int) -> Transfer:
@@ -146,8 +146,8 @@ CASES: Final = [
     _shop("update_account", "", lambda: ["shop:0", MOST | dict.fromkeys(map(str, range(10, 10**5)))]),
     _shop("create_transfers", "one refund of many", _batch(lambda: _refund("pool"), 1)),
     _shop("create_transfers", "one adjustment of many", _batch(lambda: _adjustment("tab"), 1)),
-    _shop("create_transfers", "too long a chain", _batch(lambda: _adjustment("tab", TransferFlag.LINKED)), "too_large"),
-    _shop("create_transfers", "adjustments of 128 MB", _batch(lambda: _adjustment("holds/0"))),
+    _shop("create_transfers", "too many adjustments", _batch(lambda: _adjustment("holds/0")), "too_large"),
+    _shop("create_transfers", "adjustments of 64 MB", _batch(lambda: _adjustment("holds/0"), FULL // 2)),
     _shop("create_transfers", "refunds of sealed rows", lambda: [[_refund(id_, 0) for id_ in _LEGS]]),
     _shop("create_transfers", "8 MB", _batch(lambda: Transfer(_id(), "shop:a", "shop:b", 1, metadata=MUCH))),
     _shop(

@@ -26,6 +26,8 @@ from raftpay.ledger import (
     TransferFlag,
     logged,
 )
+from raftpay.ledger.successors import successors_max
+from raftpay.ledger.transfers import CONTINUING
 from raftpay.operations import Asked, Lookup, Operation, Operations
 from raftpay.wire.rpc import MESSAGE_BYTES_MAX
 
@@ -125,7 +127,7 @@ def encode_events(kind: EventKind[Event, Any], events: Sequence[Event]) -> list[
             packed = logged.pack_transfers(events)
         except _UNENCODABLE:
             packed = None
-        if packed and not packed[1] & _TIED:
+        if packed and not packed[1] & (_TIED | CONTINUING):
             return [EventBatch(packed[0], 1, False)]
     if countOf(map(type, events), kind.struct) < len(events):
         index = next(i for i, event in enumerate(events) if type(event) is not kind.struct)
@@ -148,7 +150,7 @@ def _encode_some(
     """
     if not events:
         return []
-    body, is_tied, is_alone = _encode_checked(kind, events, first)
+    body, is_tied, is_alone, more = _encode_checked(kind, events, first)
     size_bytes = header_length(len(events)) + len(body)
     if is_part and is_tied:
         raise Rejected(
@@ -157,8 +159,11 @@ def _encode_some(
             code="limit",
             field=kind.name,
         )
+    if size_bytes <= EVENTS_BYTES_MAX and len(events) + more <= BATCH_EVENTS_MAX:
+        return [EventBatch(body, len(events), is_alone, more)]
     if size_bytes <= EVENTS_BYTES_MAX:
-        return [EventBatch(body, len(events), is_alone)]
+        middle = _middle_border(kind, events, first)
+        return [*_encode_some(kind, events[:middle], first), *_encode_some(kind, events[middle:], first + middle)]
     if is_tied or len(events) == 1:
         raise Rejected(
             f"{kind.name}[{first}]: {len(events)} event(s) that must travel together are {size_bytes} bytes long, "
@@ -173,8 +178,21 @@ def _encode_some(
     ]
 
 
-def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> tuple[bytes, bool, bool]:
-    """Return the batch's body, whether they must stay in one request, and whether they need it for themselves.
+def _middle_border(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> int:  # Any: transfers
+    """Where to halve events that may enter too many rows: between two chains."""
+    borders = [at for at, event in enumerate(events[:-1], 1) if not event.flags & _TIED]
+    if not borders:
+        raise Rejected(
+            f"{kind.name}[{first}]: {len(events)} events must travel together, and those with ADJUST or KEEP_REST "
+            f"count twice; at most {BATCH_EVENTS_MAX} fit into a request",
+            code="limit",
+            field=f"{kind.name}[{first}]",
+        )
+    return min(borders, key=lambda at: abs(2 * at - len(events)))
+
+
+def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int) -> tuple[bytes, bool, bool, int]:
+    """Return the batch's body, whether they must stay in one request, whether they need it for themselves, and `more`.
 
     A chain that is left open would take in the next caller's events. An import is all of a request, or none.
     Any: accounts or transfers.
@@ -193,7 +211,8 @@ def _encode_checked(kind: EventKind[Any, Any], events: Sequence[Any], first: int
             check_fields(event, f"{kind.name}[{first + index}].")
         raise
     is_import = all_flags & kind.imported
-    return body, bool(is_import or all_flags & _LINKED), bool(is_import or last_flags & _LINKED)
+    more = successors_max(events) if all_flags & CONTINUING and kind.struct is Transfer else 0
+    return body, bool(is_import or all_flags & _LINKED), bool(is_import or last_flags & _LINKED), more
 
 
 def check_fields(struct: Struct, where: str = "") -> None:

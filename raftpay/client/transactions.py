@@ -20,6 +20,8 @@ from raftpay.client.lanes import Answer, EventLane, Spans
 from raftpay.errors import ProtocolError, Rejected
 from raftpay.ledger import BATCH_EVENTS_MAX, AccountBalances, CreateTransferResult, MovedLeg, Transaction
 from raftpay.ledger.logged import encode_transactions, scan_transactions
+from raftpay.ledger.successors import successors_max
+from raftpay.ledger.transfers import CONTINUING
 from raftpay.operations import Operations
 from raftpay.wire.rpc import RpcResponse, decode_value
 
@@ -114,7 +116,10 @@ def _batches(events: Sequence[Transaction], first: int) -> list[EventBatch]:
     """Halves them until they fit into requests. first: the position of the first one in the call."""
     try:
         encoded = encode_transactions(events)
-        weight = scan_transactions(encoded)[0] or sum(one.weight for one in TRANSACTION_EVENTS.decoder.decode(encoded))
+        weight, flags = scan_transactions(encoded)
+        if not weight or flags & CONTINUING:
+            decoded = TRANSACTION_EVENTS.decoder.decode(encoded)
+            weight = sum(one.weight + successors_max(one.legs) for one in decoded)
     except (ValueError, TypeError, OverflowError, RecursionError):
         for index, event in enumerate(events, first):
             check_fields(event, f"transactions[{index}].")

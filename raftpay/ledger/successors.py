@@ -7,10 +7,12 @@
 3. A request names `ID`, and acts on the newest of these rows. That has all that the rules need of the earlier ones.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from raftpay.ledger.row import Movement
-from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST
+from raftpay.ledger.transfers import ADJUST, CONTINUING, KEEP_REST, PENDING, POST
+from raftpay.ledger.types import Transfer
 
 SUCCESSOR: Final = PENDING | KEEP_REST
 
@@ -22,6 +24,11 @@ def is_successor(flags: int) -> bool:
 def has_successor(flags: int, amount: int, reserved: int) -> bool:
     """Whether the row after this one is a successor. reserved: its target_amount."""
     return bool(flags & ADJUST or (flags & KEEP_REST and flags & POST and amount < reserved))
+
+
+def successors_max(events: Iterable[Transfer]) -> int:
+    """How many they may enter. Each counts as one more event towards the limit of a request."""
+    return len([event for event in events if event.flags & CONTINUING])
 
 
 def hold_id(row_id: str) -> str:

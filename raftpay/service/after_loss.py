@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger import BATCH_EVENTS_MAX, Act, CreateTransactions, Ledger, SetSetting
 from raftpay.ledger.metadata import text_of
+from raftpay.ledger.successors import successors_max
 from raftpay.ledger.types import SETTINGS_VERSION, Replay
 from raftpay.operations import LostEvents, Request
 from raftpay.replica.epochs import Epoch
@@ -19,7 +20,7 @@ from raftpay.service.callers import LOCAL, current
 from raftpay.service.calls import FORBIDDEN, Call
 from raftpay.service.group_commit import GroupCommit
 from raftpay.service.requests import check_act
-from raftpay.service.weights import heavy_kib
+from raftpay.service.weights import check_rows, heavy_kib
 
 _ADMITTED: Final = "recovery/admitted"
 
@@ -57,8 +58,9 @@ class AfterLoss:
         request = Replay(asked.steps, asked.planned_at, call.caller.recorded_name)
         if request.weight > BATCH_EVENTS_MAX:
             raise TooLargeError(f"steps: found {request.weight} events, expected at most {BATCH_EVENTS_MAX}")
+        check_rows(request.weight, more := successors_max(event for step in asked.steps for event in step.transfers))
         checked = check_act(request, "`raftpay reconcile --apply`")
         batches = (step.request for step in asked.steps if isinstance(step.request, CreateTransactions))
         copied = sum(len(text_of(event.metadata)) * event.weight for batch in batches for event in batch.events)
         heavy = heavy_kib(checked.size_bytes + copied, request.weight)
-        self._group_commit.submit(call, replace(checked, event_count=request.weight, heavy_kib=heavy))
+        self._group_commit.submit(call, replace(checked, event_count=request.weight, heavy_kib=heavy, successors=more))

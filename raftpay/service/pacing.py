@@ -98,4 +98,5 @@ class Pacing:
 
 
 def _metadata_bytes_max(write: QueuedWrite) -> int:
-    return 0 if write.request.is_plain else write.request.event_count * METADATA_BYTES_MAX
+    request = write.request
+    return 0 if request.is_plain else (request.event_count + request.successors) * METADATA_BYTES_MAX

@@ -16,7 +16,8 @@ from raftpay.errors import ProtocolError, TooLargeError
 from raftpay.ledger.ledger import version_of
 from raftpay.ledger.logged import HAS_METADATA, HAS_VALUE_DATE, encode_events, scan_transactions, scan_transfers
 from raftpay.ledger.metadata import is_metadata
-from raftpay.ledger.transfers import CARD_FLAGS, FORCED, TARGETED
+from raftpay.ledger.successors import successors_max
+from raftpay.ledger.transfers import CARD_FLAGS, CONTINUING, FORCED, TARGETED
 from raftpay.ledger.types import (
     BATCH_EVENTS_MAX,
     CALLERS_VERSION,
@@ -34,7 +35,7 @@ from raftpay.ledger.types import (
     Transfer,
     TransferFlag,
 )
-from raftpay.service.weights import CONTINUING, check_chains, check_legs, check_pairs, copied_bytes, heavy_kib
+from raftpay.service.weights import check_legs, check_pairs, check_rows, copied_bytes, heavy_kib
 
 # Events that are no longer than this on average are not examined further: their texts can do no harm.
 _SHORT_EVENT_BYTES: Final = 256
@@ -109,6 +110,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     version: the first version of commands that can hold it. feature: what needs that version, for a message.
     by: the encoded name of its caller, which follows a batch of events in the log; size_bytes includes it.
     heavy_kib: about how much metadata its rows store, if that is unusually much for their number; otherwise 0.
+    successors: at most so many rows it enters beyond its events (ledger/successors.py).
     is_plain: its rows are known to store no metadata, not even that of their targets.
     is_urgent: it is taken also while disks are full, out of their reserves.
     is_forced: one of its transfers is FORCED.
@@ -123,6 +125,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     feature: str = ""
     by: bytes = b""
     heavy_kib: int = 0
+    successors: int = 0
     is_plain: bool = False
     is_urgent: bool = False
     is_forced: bool = False
@@ -130,7 +133,8 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     @property
     def weight(self) -> int:
         """How much of a command it fills, in events."""
-        return max(self.event_count, self.heavy_kib) if self.heavy_kib else self.event_count
+        rows = self.event_count + self.successors
+        return max(rows, self.heavy_kib) if self.heavy_kib else rows
 
     @property
     def is_transfers(self) -> bool:
@@ -155,8 +159,8 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
     if count:
         encoded = b"\x92\x02" + events
         if flags & (HAS_METADATA | HAS_VALUE_DATE | _LATER_FLAGS):
-            if flags & CONTINUING and flags & TransferFlag.LINKED and 2 * count > BATCH_EVENTS_MAX:
-                check_chains(_transfers_decoder.decode(events))
+            if flags & CONTINUING and 2 * count > BATCH_EVENTS_MAX:
+                check_rows(count, successors_max(_transfers_decoder.decode(events)))
             return _checked(encoded, count, flags=flags)
         return CheckedRequest(msgspec.Raw(encoded), len(encoded), count, is_plain=not flags & TARGETED)
     try:
@@ -165,7 +169,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Transfer)) from error
     if (flags := _flags_of(transfers)) & CONTINUING:
-        check_chains(transfers)
+        check_rows(len(transfers), successors_max(transfers))
     return _checked(b"\x92\x02" + _cut(events, transfers), len(transfers), flags=flags)
 
 
@@ -182,6 +186,8 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
         raise ProtocolError(_explain(error, events, Transaction)) from error
     if weight > BATCH_EVENTS_MAX:
         raise TooLargeError(f"events: found {weight} legs, expected at most {BATCH_EVENTS_MAX} in one request")
+    if flags & CONTINUING and 2 * weight > BATCH_EVENTS_MAX:
+        check_rows(weight, successors_max(leg for event in _transactions_decoder.decode(events) for leg in event.legs))
     return _checked(b"\x92\x06" + events, weight, "transactions", copied_bytes(events), flags=flags)
 
 
@@ -278,6 +284,7 @@ def _checked(encoded: bytes, event_count: int, feature: str = "", copied: int = 
         version=version,
         feature=feature,
         heavy_kib=heavy,
+        successors=min(event_count, BATCH_EVENTS_MAX - event_count) if flags & CONTINUING else 0,
         is_forced=bool(flags & FORCED),
     )
 

@@ -3,7 +3,7 @@
 For bytes that are no array of arrays, each function raises as msgspec does.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import cache
 from operator import attrgetter
 from typing import Any, Final
@@ -12,14 +12,10 @@ from msgspec import Raw, Struct, defstruct, msgpack
 
 from raftpay.config import KIB
 from raftpay.errors import TooLargeError
-from raftpay.ledger.rules.batches import LINKED
-from raftpay.ledger.transfers import ADJUST, KEEP_REST
 from raftpay.ledger.types import BATCH_EVENTS_MAX, CONDITIONS_MAX, LEGS_MAX, METADATA_PAIRS_MAX, Transaction, Transfer
 
 # Pairs of metadata and conditions in one request. No valid one has more.
 ITEMS_MAX: Final = BATCH_EVENTS_MAX * (2 * METADATA_PAIRS_MAX + CONDITIONS_MAX)
-# Such an event may enter two rows (ledger/successors.py).
-CONTINUING: Final = ADJUST | KEEP_REST
 # An event without metadata is shorter.
 _USUAL_EVENT_BYTES: Final = 512
 _metadata_of: Final = attrgetter("metadata")
@@ -56,19 +52,15 @@ def check_legs(transactions: _Encoded) -> None:
         _check_items(own + sum(_pairs_in(one.legs, Transfer) for one in outlines if _length(one.legs)))
 
 
-def check_chains(transfers: Iterable[Transfer]) -> None:
-    """Raises TooLargeError for a chain with more rows than a batch has events. A page of events has a whole chain, and
-    with the most metadata that would be longer than a client takes.
+def check_rows(event_count: int, successors: int) -> None:
+    """Raises TooLargeError if a request may enter more rows than a batch has events. Each row can inherit the most
+    metadata: more rows would outgrow a node's memory, and as one chain the page of events that a client takes.
     """
-    rows = 0
-    for transfer in transfers:
-        rows += 2 if transfer.flags & CONTINUING else 1
-        if rows > BATCH_EVENTS_MAX:
-            raise TooLargeError(
-                f"events: found a chain of {rows} or more, expected at most {BATCH_EVENTS_MAX}. One with ADJUST or "
-                "KEEP_REST counts twice"
-            )
-        rows *= bool(transfer.flags & LINKED)
+    if event_count + successors > BATCH_EVENTS_MAX:
+        twice = f". The {successors} with ADJUST or KEEP_REST count twice" if successors else ""
+        raise TooLargeError(
+            f"events: found {event_count + successors} rows, expected at most {BATCH_EVENTS_MAX} in one request{twice}"
+        )
 
 
 def _check_items(count: int) -> None:

@@ -8,6 +8,8 @@ import pytest
 from msgspec.msgpack import encode
 
 from raftpay import AsyncClient
+from raftpay.client.arguments import TRANSFER_EVENTS, encode_events, join_events
+from raftpay.client.transactions import _encode_transactions
 from raftpay.config import MIB, LimitsConfig
 from raftpay.errors import Rejected, TooLargeError
 from raftpay.fronts.rpc import ClientFront
@@ -195,21 +197,40 @@ def test_a_batch_that_would_take_too_long_to_decode_is_refused():
         check_create_transactions(encode([["t", [LEG], [[""]] * (ITEMS_MAX + 1)]]))
 
 
+def continuing(count, flags=TransferFlag.ADJUST, linked=0):
+    return [
+        Transfer(f"a{left}", "", "", 1, flags=flags | linked * bool(left), target_id="hold")
+        for left in reversed(range(count))
+    ]
+
+
 @pytest.mark.parametrize("flags", [TransferFlag.ADJUST, TransferFlag.POST_PENDING | TransferFlag.KEEP_REST])
 @pytest.mark.parametrize("reference", ["", "x" * 141], ids=["scanned", "decoded"])
-def test_a_chain_that_continues_holds_has_no_more_events_than_any_other(flags, reference):
-    """With the most metadata its page was longer than a client takes, so no reader got past it."""
+@pytest.mark.parametrize("as_legs", [False, True])
+def test_a_request_that_continues_holds_enters_no_more_rows_than_any_other(flags, reference, as_legs):
+    def check(events):
+        if as_legs:
+            return check_create_transactions(encode([Transaction(one.id, [one]) for one in events]))
+        return check_create_transfers(encode(events))
 
-    def chain(count):
-        return [
-            Transfer(f"a{left}", "", "", 1, flags=flags | TransferFlag.LINKED * bool(left), target_id="hold")
-            for left in reversed(range(count))
-        ]
+    plain = [Transfer("last", "alice", "bob", 1, reference=reference)] * 2
+    assert check([*continuing(4094, flags), *plain]).weight == 8190
+    assert check(continuing(100, flags)).weight == 200
+    with pytest.raises(TooLargeError, match="found 8192 rows"):
+        check([*continuing(4095, flags), *plain])
 
-    last = Transfer("last", "alice", "bob", 1, reference=reference)
-    assert check_create_transfers(encode([*chain(4095), *chain(4094), last])).event_count == 8190
-    with pytest.raises(TooLargeError, match="chain of 8192"):
-        check_create_transfers(encode([*chain(4096), last]))
+
+def test_the_client_splits_such_a_list_between_its_chains():
+    chains = [*continuing(3000, linked=TransferFlag.LINKED), *continuing(4095, linked=TransferFlag.LINKED)]
+    batches = encode_events(TRANSFER_EVENTS, chains)
+    wholes = _encode_transactions(None, [Transaction(one.id, [one]) for one in continuing(8190)])
+
+    assert [(one.count, one.more) for one in batches] == [(3000, 3000), (4095, 4095)]
+    assert [check_create_transactions(join_events([one.body], one.count)).weight for one in wholes] == [8190, 8190]
+    # So that the calls of many tasks do not add up to too much.
+    assert encode_events(TRANSFER_EVENTS, continuing(1))[0].more == 1
+    with pytest.raises(Rejected, match=r"transfers\[1\]: 4096 events must travel together"):
+        encode_events(TRANSFER_EVENTS, [*continuing(1), *continuing(4096, linked=TransferFlag.LINKED)])
 
 
 def test_an_update_that_is_too_long_is_rejected_and_not_in_doubt(run_cluster):
