@@ -351,7 +351,7 @@ CONDITIONS: Final = {
         "the disk of {node} is full",
         Alert("DiskFull", "1m"),
         "Grow the volume, or free space on it; the node goes on by itself. Delete nothing in the data directory.",
-        when="Its journal has only its reserve left.",
+        when="Its journal has only its reserve left, or a snapshot that it needs does not fit.",
         effect="Payments need a majority of nodes with room. Reads go on.",
         cause=Cause.DISK_FILLING,
         sign=lambda status: f"There is no room in {status.data_directory}" if status.is_disk_full else "",

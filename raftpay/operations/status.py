@@ -97,7 +97,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     usage: None from a node of an older release. relays: the endpoints that relays have reported.
     restored_to: the option with which a restore to an earlier point filled its disk, such as "--before ID"; or "".
     upgrade_held_by: the members that it knows to keep command_version from rising (RAFTPAY_HOLD_UPGRADE).
-    is_disk_full: its journal has no room but its reserve.
+    is_disk_full: its journal has no room but its reserve, or it has none for a snapshot that it needs.
     ancestors: as in Welcome.
     pause: the one in force, if any. automatic: the latest steps that the cluster took unasked, the oldest first.
     spare_problem: from a leader: which spares could not take over, and why; otherwise "".

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from raftpay.errors import DiskFullError, EngineStoppedError, NotLeaderError
+from raftpay.errors import EngineStoppedError, NotLeaderError
 from raftpay.raft.applying import Applier, Done
 from raftpay.raft.catch_up import holds_entry
 from raftpay.raft.determinism import now
@@ -412,9 +412,14 @@ class Engine:
             self.notes.from_leader(message.note)
             self.membership.promises.note(peer, index=message.held_index)
             self._commit_to(self.following.committed(message.commit_index))
-        lacks_room = self.snapshots is not None and self.snapshots.fetching.lacks_room
-        note, is_full = self.notes.to_leader(), self.log.journal.is_full or lacks_room
-        self._send(peer, HeartbeatReply(self.term, message.round, message.sent_us, note, is_full))
+        self._send(
+            peer, HeartbeatReply(self.term, message.round, message.sent_us, self.notes.to_leader(), self.is_full)
+        )
+
+    @property
+    def is_full(self) -> bool:
+        """This node has no room for entries, or for the snapshot that it needs first."""
+        return self.log.journal.is_full or (self.snapshots is not None and self.snapshots.fetching.lacks_room)
 
     def _on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
         if self.elections.is_followed_by(peer, reply.term):
@@ -486,7 +491,7 @@ class Engine:
     def install(self, info: SnapshotInfo, become: Callable[[], None]) -> bool:
         """Install a verified snapshot unless the state is already newer (S4). Returns whether the state now covers it.
 
-        become: replaces the machine's state with the snapshot's.
+        become: replaces the machine's state with the snapshot's. Raises DiskFullError with the state unchanged.
 
         The snapshot is durable already. The log is kept if it has the same entry, else it starts anew after the
         snapshot. Both happen before anything is acknowledged (S5). After a crash in between, the next start completes
@@ -496,10 +501,7 @@ class Engine:
             return True
         if self.role == LEADER:
             return False  # Its log has everything committed, and must not be touched.
-        try:
-            self.log.install(info, keeps_log=holds_entry(self.log.journal, info.index, info.term))
-        except DiskFullError:
-            return False  # The leader will offer it again.
+        self.log.install(info, keeps_log=holds_entry(self.log.journal, info.index, info.term))
         self._check_members()
         become()
         self.stock.applied_index = info.index

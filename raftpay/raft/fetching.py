@@ -25,7 +25,7 @@ from raftpay.storage.state_files import StateFile, first_to_fetch
 logger = logging.getLogger("raftpay.raft")
 
 # Called on the loop with a fetched and verified snapshot, and a function that replaces the current state with it.
-# Returns whether the state now covers the snapshot.
+# Returns whether the state now covers the snapshot. Raises DiskFullError.
 Install = Callable[[SnapshotInfo, Callable[[], None]], bool]
 
 # Files fetched in parallel.
@@ -265,10 +265,12 @@ class Fetching:
 
     def _install(self, info: SnapshotInfo, loaded: _Loaded) -> None:
         self.abandon()
-        if self.install(info, loaded.take_over):
+        try:
+            is_installed = self.install(info, loaded.take_over)
+        except DiskFullError as error:
+            is_installed = False
+            self._found_no_room(error)
+        if is_installed:
             self.store.forget(self.store.adopt(info))
             self.full_until_s = float("-inf")
-        else:
-            # Usually for lack of room: do not fetch a whole snapshot again with every heartbeat until there is some.
-            self.not_before_s = now() + RETRY_S
         self.run(loaded.let_go(), lambda _: None)

@@ -317,6 +317,10 @@ class RaftNode:
     # ---- requests ---------------------------------------------------------------------------------------------------
 
     @property
+    def is_disk_full(self) -> bool:
+        return self._engine.is_full
+
+    @property
     def lack_of_room(self) -> str:
         """Whose full disks keep this leader from taking writes; "" if none do."""
         full = self._engine.full_disks.blocking

@@ -160,7 +160,7 @@ class Overview:
             restored_to=self._restored_to,
             failed_entry=str(self._replica.failed_entry or ""),
             upgrade_held_by=raft.upgrade_holders,
-            is_disk_full=self._replica.journal.is_full,
+            is_disk_full=raft.is_disk_full,
             expiring_clients=[
                 ExpiringClient(name, left_s)
                 for left_s, name in ([] if tls is None else tls.expiring_clients())

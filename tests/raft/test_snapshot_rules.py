@@ -140,11 +140,11 @@ def test_7_a_follower_without_room_for_a_new_log_does_not_fetch_the_snapshot_wit
         full.setattr(lab.members["n3"].journal, "reset", refused)
         lab.connect_all()
         lab.run_s(RETRY_S - 1)
-        assert len(received) == 1
+        assert (len(received), lab.members["n3"].engine.is_full) == (1, True)
 
     lab.run_s(3)
 
-    assert len(received) == 2
+    assert (len(received), lab.members["n3"].engine.is_full) == (2, False)
     write(lab, 5, b"after")
     lab.check_outcome()
 
