@@ -228,6 +228,11 @@ def check_value(value: object, expected: Any, where: str) -> None:  # Any: a typ
             raise invalid(where, f"found {type(value).__name__}, expected {expected.__name__}")
         check_fields(value, f"{where}.")
         return
+    if isinstance(value, list | tuple):
+        # On the wire a leg is an array, so msgspec would name its fields by number.
+        for index, item in enumerate(value):
+            if isinstance(item, Struct):
+                check_fields(item, f"{where}[{index}].")
     try:
         encoded = _ENCODER.encode(value)
         msgspec.msgpack.decode(encoded, type=expected)
