@@ -113,6 +113,7 @@ def test_a_period_is_closed_only_on_purpose(client, web):
         assert web("POST", "/v1/period/close", {"through": through, "confirm": confirm}).status == 422
         assert "Nothing was closed" in raftpay("period", "close", through, "--confirm", confirm).stderr
     assert "Sunday, 31 March 2024" in raftpay("period", "close", "2024-03-31").stderr
+    assert "is not over yet" in raftpay("period", "close", "2124-03-31").stderr
     assert client.period() == PeriodLock(None, 60)
 
     assert answer("period", "close", "2024-02-29", "--confirm=2024-02-29")["closed_through"] == "2024-02-29"
