@@ -41,7 +41,7 @@ def rejoin(settings: Settings, identity: Path | None) -> int:
     if identity is not None and Keys.load(identity).identity is None:
         raise ConfigError(f"{identity} only writes backups: expected backup.identity, which reads them")
     site = Site(settings.cluster(), settings.certificate(), max(settings.deadline_s, _DEADLINE_S_MIN))
-    states = site.look()
+    states = site.look(say)
     if has_rejoined(states):
         code, told = ExitCode.DONE_BEFORE, "This is the standby of the live ledger already; nothing was changed."
     else:

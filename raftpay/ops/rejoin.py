@@ -15,7 +15,7 @@ from raftpay.config import ClusterConfig
 from raftpay.errors import NotCommitted, OutcomeUnknown, Rejected
 from raftpay.operations import Operations, Rejoin
 from raftpay.operations.recovery import RejoinState
-from raftpay.ops.probe import PATIENCE_S, ask_all, call, probe
+from raftpay.ops.probe import PATIENCE_S, ask_all, call, is_listening, probe
 from raftpay.raft.members import encode_members, founding_id
 from raftpay.recovery.restoring import first_members
 from raftpay.service.calls import METHOD_NOT_FOUND, UNAVAILABLE, UNKNOWN
@@ -33,8 +33,11 @@ class Site:
     def __init__(self, config: ClusterConfig, certificate: Path | None, deadline_s: float) -> None:
         self._config, self._certificate, self._deadline_s = config, certificate, deadline_s
 
-    def look(self) -> States:
+    def look(self, say: Callable[[str], None] = lambda _: None) -> States:
         """Changes nothing. Raises Rejected if a node may have the live ledger; NotCommitted."""
+        for name, node in self._config.nodes.items():
+            if not is_listening(node.client):
+                say(f"Waiting up to {self._deadline_s:g} s for {name} ({node.client}): {_SILENT}.")
         return self._ask_all(Rejoin("look"))
 
     def rejoin(self, states: States, identity: bytes, say: Callable[[str], None]) -> States:

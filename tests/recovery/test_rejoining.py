@@ -7,10 +7,10 @@ from contextlib import ExitStack
 import pytest
 from click.testing import CliRunner
 
-from raftpay.config import render_local
+from raftpay.config import load, render_local
 from raftpay.drills.system.sites import wait_until
 from raftpay.drills.system.web import fetch
-from raftpay.errors import Rejected
+from raftpay.errors import NotCommitted, Rejected
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.ports import free_pairs
 from raftpay.operations import Rejoin
@@ -61,6 +61,14 @@ def sites(tmp_path):
         assert "follows file:" in run(west, "standby status", None)  # It waits for the first election.
         Site(west.config, None, 60).wait_following()
         yield east, west, unstarted(tmp_path / "lab", name, backup)
+
+
+def test_it_says_at_once_for_which_nodes_it_waits(tmp_path):
+    said, path = [], unstarted(tmp_path / "east", "pay", "").config_path
+    with pytest.raises(NotCommitted, match="does not answer"):
+        Site(load(path), None, 0.1).look(said.append)
+
+    assert [line.partition(" (")[0] for line in said] == [f"Waiting up to 0.1 s for n{n}" for n in (1, 2, 3)]
 
 
 @pytest.mark.long
