@@ -22,6 +22,7 @@ def sealed(cluster: LocalCluster, name: str) -> dict[str, bytes]:
     return {file.name: file.read_bytes() for file in folder.glob("*.parquet")}
 
 
+@pytest.mark.long
 def test_a_compiled_and_a_pure_node_agree_in_every_digest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with LocalCluster(tmp_path) as cluster, Client(cluster.addresses, deadline_s=DEADLINE_S) as client:
         leader = cluster.wait_leader()

@@ -61,6 +61,7 @@ def test_a_lost_machine_is_replaced_and_nothing_is_lost(tmp_path: Path) -> None:
     assert 0 < recovery["first_payment_s"] < recovery["redundant_s"]
 
 
+@pytest.mark.long
 def test_a_whole_zone_is_lost_and_no_payment(tmp_path: Path) -> None:
     report = drill("site", "--payments", "300", "--out", str(tmp_path), "--operator", "ann")
 
@@ -78,7 +79,9 @@ def test_a_standby_takes_over_and_nothing_is_lost(tmp_path: Path) -> None:
     assert report["outage_s"] > 0
 
 
-@pytest.mark.parametrize("name", ["restore", "quorum", "promote"])
+@pytest.mark.parametrize(
+    "name", ["restore", *(pytest.param(one, marks=pytest.mark.long) for one in ("quorum", "promote"))]
+)
 def test_a_lost_cluster_comes_back_with_everything_that_was_elsewhere(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:

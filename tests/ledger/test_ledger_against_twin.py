@@ -150,12 +150,12 @@ def counts_of_run(seed: int) -> Counter[str]:
     return pair.counts
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("seed", FRESH_SEEDS or SEEDS[-1:])
 def test_a_run_of_commands_is_answered_as_the_twin_answers_it(seed: int) -> None:
     assert counts_of_run(seed)["transfer created"] > 0
 
 
+@pytest.mark.long
 def test_the_runs_reach_every_result() -> None:
     """One test, because each worker that got a part of it would play all the runs."""
     runs = [counts_of_run(seed) for seed in SEEDS]

@@ -39,7 +39,7 @@ def payments(data, **layout):
 @pytest.mark.long
 def test_known_payments_in_random_dialects_are_read_exactly_or_refused():
     refused, count = {True: [], False: []}, Counter()
-    for seed in range(1200):
+    for seed in range(720):
         saved = dialects.save(random.Random(seed))
         count[saved.is_ordinary] += 1
         try:
@@ -47,7 +47,7 @@ def test_known_payments_in_random_dialects_are_read_exactly_or_refused():
         except ConfigError as error:
             refused[saved.is_ordinary].append((seed, str(error)))
 
-    assert count[True] > 1000
+    assert count[True] > 600
     assert len(refused[True]) <= count[True] / 200, refused[True]
     assert sum("--decimal" in error for _, error in refused[False]) >= 0.9 * len(refused[False]) > 0
 

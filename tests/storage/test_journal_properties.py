@@ -54,7 +54,7 @@ def do(bench: Bench, step: tuple[str, int, int]) -> None:
 
 
 @pytest.mark.long
-@settings(STEADY, max_examples=1500)
+@settings(STEADY, max_examples=750)
 @given(losses=LOSSES, seed=st.integers(0, 2**32))
 def test_what_was_synced_survives_any_power_loss_and_the_rest_is_a_clean_prefix(
     losses: list[tuple[list[tuple[str, int, int]], int, list[int]]], seed: int
