@@ -105,6 +105,35 @@ cdef inline bint _is_ascii(Span text) noexcept:
     return all_bits < 0x80
 
 
+cdef enum:
+    # Sealing works on columns of 100 MB. With the interpreter's lock that would silence a leader until an election.
+    # So a thread other than the event loop's may copy or measure only a column that no longer changes.
+    LONG_BYTES = 1 << 20
+
+
+cdef int _copy_column(char *to, bytearray data, Py_ssize_t size) except -1:
+    cdef const char *start = PyByteArray_AS_STRING(data)
+    if size < LONG_BYTES:
+        memcpy(to, start, size)
+        return 0
+    # The view keeps it from being resized.
+    with memoryview(data):
+        with nogil:
+            memcpy(to, start, size)
+    return 0
+
+
+cdef void _count_characters(const char *data, const int64 *ends, int *lengths, Py_ssize_t count) noexcept nogil:
+    cdef Py_ssize_t place, byte
+    cdef int length
+    for place in range(count):
+        length = 0
+        for byte in range(ends[place - 1] if place else 0, ends[place]):
+            # All bytes of a character but the first are 0b10xxxxxx.
+            length += data[byte] & 0xC0 != 0x80
+        lengths[place] = length
+
+
 cdef int _reserve(array column, Py_ssize_t more) except -1:
     """Makes room for so many more cells. A full batch is a whole block, which gets no half on top."""
     cdef Py_ssize_t size = Py_SIZE(column)
@@ -234,7 +263,7 @@ cdef class Texts:
         if not count:
             return
         self.reserve(other._size)
-        memcpy(PyByteArray_AS_STRING(self._data) + start, other.at(0), other._size)
+        _copy_column(PyByteArray_AS_STRING(self._data) + start, other._data, other._size)
         self._size += other._size
         cdef int64 *ends = <int64 *>_grow(self._ends, count)
         for place in range(count):
@@ -286,7 +315,9 @@ cdef class Texts:
 
     def utf8(self):
         """All texts, one after the other."""
-        return self.at(0)[: self._size]
+        cdef bytes whole = PyBytes_FromStringAndSize(NULL, self._size)
+        _copy_column(PyBytes_AS_STRING(whole), self._data, self._size)
+        return whole
 
     def ends(self):
         """Where each text ends in `utf8`."""
@@ -321,16 +352,19 @@ cdef class Texts:
         cdef const char *data = PyByteArray_AS_STRING(self._data)
         cdef const int64 *ends = self._ends.data.as_longlongs
         cdef int *length = lengths.data.as_ints
-        cdef Py_ssize_t place, byte, count = len(self)
+        cdef Py_ssize_t place, count = len(self)
+        if not _is_ascii(Span(data, self._size)):
+            if self._size < LONG_BYTES:
+                _count_characters(data, ends, length, count)
+                return lengths
+            with memoryview(self._data):
+                with nogil:
+                    _count_characters(data, ends, length, count)
+            return lengths
         if count:
             length[0] = <int32_t>ends[0]
         for place in range(1, count):
             length[place] = <int32_t>(ends[place] - ends[place - 1])
-        if not _is_ascii(Span(data, self._size)):
-            for place in range(count):
-                for byte in range(self.start(place), ends[place]):
-                    # All bytes of a character but the first are 0b10xxxxxx.
-                    length[place] -= data[byte] & 0xC0 == 0x80
         return lengths
 
     cdef bint _are_equal(self, Py_ssize_t first, Py_ssize_t last) noexcept:

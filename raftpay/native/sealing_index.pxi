@@ -100,25 +100,30 @@ def pairs(bytes data not None, array ends not None):
     """As archive.keys.pairs."""
     cdef const int64 *end = _ends_in(data, ends)
     cdef const char *text = data
-    # The shortest pair has five characters.
-    cdef Py_ssize_t room = len(data) // 5, count = 0, place, at = 0, start = 0, quotes
+    cdef Py_ssize_t room = 0, count = 0, place, at = 0, start = 0, quotes, size = len(data), rows = len(ends)
+    with nogil:
+        for place in range(size):
+            room += text[place] == b'"'
+    # Each pair has four quotes.
+    room //= 4
     cdef array starts = clone(_PLACES, room, zero=False), stops = clone(_PLACES, room, zero=False)
     cdef array owners = clone(_PLACES, room, zero=False)
-    for place in range(len(ends)):
-        quotes = 0
-        while at < end[place]:
-            if text[at] == b"\\":
+    with nogil:
+        for place in range(rows):
+            quotes = 0
+            while at < end[place]:
+                if text[at] == b"\\":
+                    at += 1
+                elif text[at] == b'"':
+                    if not quotes:
+                        start = at
+                    quotes = (quotes + 1) % 4
+                    if not quotes and count < room:
+                        starts.data.as_longlongs[count], stops.data.as_longlongs[count] = start, at + 1
+                        owners.data.as_longlongs[count] = place
+                        count += 1
                 at += 1
-            elif text[at] == b'"':
-                if not quotes:
-                    start = at
-                quotes = (quotes + 1) % 4
-                if not quotes and count < room:
-                    starts.data.as_longlongs[count], stops.data.as_longlongs[count] = start, at + 1
-                    owners.data.as_longlongs[count] = place
-                    count += 1
-            at += 1
-        at = end[place]
+            at = end[place]
     return starts[:count], stops[:count], owners[:count]
 
 

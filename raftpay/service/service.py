@@ -137,6 +137,8 @@ class Service:
             if caller.accounts and (complaint := complaint_about(operation, entry.uses, request, caller.accounts)):
                 call.refuse(FORBIDDEN, refusal(caller.name, caller.accounts, complaint))
                 return
+            if call.size_bytes > REQUEST_BYTES_MAX:
+                self._raft.keep_alive()
             if isinstance(call, Echoing):
                 call.expect(request, caller.accounts, self._ledger, self.reads)
             entry.handle(self, call, request)

@@ -113,14 +113,17 @@ class _TextColumn:
 
 
 def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[bytes, bytes]) -> _Page:
-    cells = _packed(lengths) + utf8
+    cells = bytearray(_packed(lengths))
+    # In pieces, so that the event loop gets its turns.
+    for at in range(0, len(utf8), 1 << 20):
+        cells += utf8[at : at + (1 << 20)]
     data = zstd.compress(cells, _ZSTD_LEVEL)
     assert _unpacks_to(data, cells), "compressed texts differ from those given: this machine's memory fails"
     head = _page_head(_TextColumn.encoding, len(lengths), len(cells), len(data))
     return _Page(head + data, len(lengths), len(head) + len(cells), *extremes)
 
 
-def _unpacks_to(data: bytes, cells: bytes) -> bool:
+def _unpacks_to(data: bytes, cells: bytearray) -> bool:
     """In pieces, because a page of metadata may have 100 MB."""
     reader, at = zstd.ZstdDecompressor(), 0
     while not reader.eof:
@@ -134,7 +137,8 @@ def _unpacks_to(data: bytes, cells: bytes) -> bool:
 @lru_cache(maxsize=8)
 def _page_of_one_text(text: bytes, count: int) -> _Page:
     """Most ledgers leave some columns empty, and many have one caller."""
-    return _page_of_texts(np.full(count, len(text), "<i4"), text * count, (text, text))
+    # Unlike `*`, a long join lets other threads run.
+    return _page_of_texts(np.full(count, len(text), "<i4"), b"".join([text] * count), (text, text))
 
 
 def _page_head(encoding: Value, count: int, size_unpacked: int, size: int) -> bytes:
