@@ -51,7 +51,7 @@ def test_a_story_passes_with_its_safeguard_and_fails_without(removal: Removal) -
 
 def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(monkeypatch: pytest.MonkeyPatch) -> None:
     """The journal was compacted before it was shipped, and the nodes restarted before a snapshot closed the gap."""
-    simulation = Simulation(Plan(1, kinds=(), story=Story(lease_s=2.0)), links={})
+    simulation = Simulation(Plan(1, requests=600, kinds=(), story=Story(lease_s=2.0)), links={})
     objects, put = simulation.vault.objects, SimRequests.put
 
     def put_only_the_log(requests: SimRequests, name: str, data: bytes, *, has_checksum: bool) -> None:
@@ -64,6 +64,7 @@ def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(monkeypatc
         simulation._pass_time(10.0, lambda: simulation.vault.shipped_index > 0)
         monkeypatch.setattr(SimRequests, "put", put_only_the_log)
         simulation._wait(3.0)
+        assert not simulation.workload.is_done
         simulation.cluster.switch_off()
         stopped_s = simulation.schedule.now_s
         for name in sorted(name for name in objects if name.startswith(BLOCKS))[:-1]:
