@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, ClusterConfig
+from raftpay.config import COMMAND_OVERHEAD_BYTES_MAX, KIB, ClusterConfig
 from raftpay.ledger import TransactionRecord, Transfer, TransferFlag, TransferRecord
 from raftpay.ledger.logged import scan_transfers
 from raftpay.ledger.rules.permissions import is_theirs, may_target
@@ -126,11 +126,18 @@ class LimitedWrites:
     def _check(self, call: Call, request: CheckedRequest, prefix: str) -> Slices[None]:
         """In slices, because old holds and ids are looked up on disk."""
         term, was_ready, ledger = self._raft.term, self._raft.is_ready, self._ledger
+        # The steps between two slices together can take a full batch longer than an election timeout.
+        keep_alive = self._raft.keep_alive if request.size_bytes > 64 * KIB else lambda: None
         events = transfers_in(request)
+        keep_alive()
         ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
         found = yield from ledger.queries.lookup_transfers(ids, lambda record: replace(record, metadata={}))
+        keep_alive()
         sight = Sight(prefix, events, {one.id: one for one in found if one is not None})
-        credited = sight.credited_in_trial() + (yield from self._refunded_in_trial(request, prefix))
+        credited = sight.credited_in_trial()
+        keep_alive()
+        credited += yield from self._refunded_in_trial(request, prefix)
+        keep_alive()
         complaint = sight.complaint_about_credits(ledger.lookup_accounts([id_])[0] for id_ in dict.fromkeys(credited))
         if complaint := complaint or (yield from self._complaint_about_targets(call, sight.targets(), prefix)):
             call.refuse(FORBIDDEN, refusal(call.caller.name, prefix, complaint))
