@@ -30,8 +30,6 @@ def send_to_leader(cluster, case, token):
 @pytest.mark.long
 def test_no_request_takes_more_than_its_share_of_memory(tmp_path):
     with costly_cluster(tmp_path, PATIENT) as (cluster, shop):
-        # Only the leader is measured, and a third node would only take time.
-        cluster.kill(min({*cluster.names} - {cluster.wait_leader()}))
         for case in CASES:
             code, before_mb, peak_mb = send_to_leader(cluster, case, shop if case.is_limited else "")
 
