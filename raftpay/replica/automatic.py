@@ -52,10 +52,10 @@ def pause_of(replica: Replica) -> PauseInfo | None:
 
 
 def pausing(replica: Replica, seconds: float, *, by: str, reason: str) -> Act:
-    """The act that replaces any pause by one of so many seconds from now; 0 ends it."""
+    """The act that replaces any pause by one of so many seconds from now; 0 ends it. Raises ClockError."""
     if not seconds:
         return Act(by, "end_maintenance", SetSetting(_PAUSE_KEY, b""))
-    pause = PauseInfo(time_of(replica) + int(seconds * 1e9), seconds, by, reason)
+    pause = PauseInfo(replica.raft.notes.time_ns() + int(seconds * 1e9), seconds, by, reason)
     return Act(by, f"maintenance {seconds:g}s {reason}".rstrip(), SetSetting(_PAUSE_KEY, msgpack.encode(pause)))
 
 

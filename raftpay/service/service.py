@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from raftpay import operations
 from raftpay.config import MIB, ClusterConfig
 from raftpay.errors import (
+    ClockError,
     ClosedBooksError,
     CursorLost,
     NotCommitted,
@@ -142,7 +143,7 @@ class Service:
             if isinstance(call, Echoing):
                 call.expect(request, caller.accounts, self._ledger, self.reads)
             entry.handle(self, call, request)
-        except (ProtocolError, NotLeaderError, ClosedBooksError) as error:
+        except (ProtocolError, NotLeaderError, ClosedBooksError, ClockError) as error:
             self._refusals.refuse(call, error)
 
     def _loss(self, lineage: int) -> str:

@@ -9,7 +9,7 @@ import pytest
 from raftpay.raft import members
 from raftpay.raft.determinism import clock_replaced
 from raftpay.raft.spares import Spares
-from raftpay.replica.automatic import pausing, steps_of
+from raftpay.replica.automatic import pause_of, pausing, steps_of
 from raftpay.sim import spares
 from raftpay.sim.node import leader_of
 from raftpay.sim.run import Plan, Simulation, undisturbed
@@ -79,6 +79,23 @@ def test_a_pause_outlasts_wrong_clocks_and_then_expires():
         assert reboot(run, other, 5.0) == 1
         steps = [one.step for one in steps_of(leader.life.replica.ledger)]
         assert steps == ["promote_spare n4", f"demote n{other}"]
+
+
+def test_a_pause_counts_from_now_also_before_a_heartbeat_has_compared_the_clocks():
+    with running() as run:
+        run._wait(3.0)
+        life, pauses = leader_of(run.members).life, []
+
+        def pause_as_a_new_leader():
+            life.raft.notes._compared = life.raft.notes.clocks._agreed = None
+            life.node.service.group_commit.record(pausing(life.replica, 1.0, by="a", reason=""))
+
+        life.loop.deliver(pause_as_a_new_leader)
+        run._wait(0.2)
+        life.loop.deliver(lambda: pauses.append(pause_of(life.replica)))
+        run._wait(0.01)
+
+        assert 0.7 < pauses[0].left_s < 0.9
 
 
 def _demoted_first(listed, *, old, new, why=None):
