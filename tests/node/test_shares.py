@@ -1,5 +1,6 @@
 """A caller gains nothing by opening more connections, and waits for what its requests cost."""
 
+import asyncio
 import threading
 import time
 from functools import partial
@@ -7,7 +8,7 @@ from functools import partial
 import pytest
 from msgspec.msgpack import encode
 
-from raftpay import AsyncClient
+from raftpay import Account, AsyncClient
 from raftpay.client.arguments import TRANSFER_EVENTS, encode_events, join_events
 from raftpay.client.transactions import _encode_transactions
 from raftpay.config import MIB, LimitsConfig
@@ -231,6 +232,29 @@ def test_the_client_splits_such_a_list_between_its_chains():
     assert encode_events(TRANSFER_EVENTS, continuing(1))[0].more == 1
     with pytest.raises(Rejected, match=r"transfers\[1\]: 4096 events must travel together"):
         encode_events(TRANSFER_EVENTS, [*continuing(1), *continuing(4096, linked=TransferFlag.LINKED)])
+
+
+def test_more_steps_of_holds_than_fit_into_a_request_arrive_from_one_call_or_from_many(run_cluster):
+    def capture(number):
+        return Transfer(
+            f"c{number}", "", "", 1, flags=TransferFlag.POST_PENDING | TransferFlag.KEEP_REST, target_id="h"
+        )
+
+    async def scenario():
+        async with (
+            run_cluster(STEADY) as cluster,
+            AsyncClient(cluster.config.client_addresses, deadline_s=50) as client,
+        ):
+            await client.create_accounts([Account("alice", "EUR"), Account("bob", "EUR")])
+            await client.create_transfer(Transfer("h", "alice", "bob", 10_000, flags=TransferFlag.PENDING))
+            calls = [range(4200), range(4200, 6300), range(6300, 8400)]
+            results = await asyncio.gather(*(client.create_transfers([*map(capture, one)]) for one in calls))
+            (bob,) = await client.lookup_accounts(["bob"])
+
+            assert [(len(one), one.are_ok) for one in results] == [(4200, True), (2100, True), (2100, True)]
+            assert (bob.credits_posted, bob.credits_pending) == (8400, 1600)
+
+    run_scenario(scenario)
 
 
 def test_an_update_that_is_too_long_is_rejected_and_not_in_doubt(run_cluster):
