@@ -11,7 +11,7 @@ import msgspec
 from rich.table import Table
 
 from raftpay.client import AsyncClient
-from raftpay.errors import ConfigError
+from raftpay.errors import ConfigError, NotCommitted
 from raftpay.log import BackgroundHandler, log_through
 from raftpay.operations import Operations, RelayAct
 from raftpay.operations.relays import EndpointInfo
@@ -111,7 +111,12 @@ def status(settings: Settings) -> int:
     Exits with 1 if one is failing, stopped or without a relay.
     """
     with open_client(settings) as client:
-        found = client.status().relays
+        seen = client.status()
+        if not seen.is_ready and seen.leader_address:
+            # A follower may lack the last report. Better that than nothing, if the leader is out of reach.
+            with contextlib.suppress(NotCommitted):
+                seen = client.status(address=seen.leader_address)
+    found = seen.relays
     emit({"endpoints": msgspec.to_builtins(found)}, is_json=settings.is_json, table=lambda: _shown(found))
     return ExitCode.OK if all(one.state == "ok" for one in found) else ExitCode.REFUSED
 

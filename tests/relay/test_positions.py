@@ -13,6 +13,7 @@ from raftpay.operations.relays import RelayProgress, RelayReport
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.relay.relay import Relay
+from raftpay_cli.root import run
 from tests.node import test_access
 from tests.node.cluster import STEADY, backup_to, run_scenario
 from tests.node.conftest import make_config, run_cluster  # noqa: F401
@@ -28,6 +29,19 @@ async def reader(ledger, name, **limits):
 async def listed(ledger, client=None):
     await test_access.level(ledger.cluster)
     return (await (client or ledger.admin).status()).relays
+
+
+def test_relay_status_shows_the_last_report_though_the_node_that_is_asked_lags(run_cluster):  # noqa: F811
+    async def scenario():
+        async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            follower, _ = await cluster.followers()
+            follower.raft.pause_applying()
+            report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start", is_stopped=True), 0)
+            await client._ask(Operations.report_relay, OfRelay(report))
+
+            assert await asyncio.to_thread(run, ["relay", "status", "--address", follower.node_config.client]) == 1
+
+    run_scenario(scenario)
 
 
 def test_a_position_outlasts_its_host_its_token_and_a_change_of_the_file(tmp_path):
