@@ -1,17 +1,20 @@
-"""Clusters of three real nodes on one loop: real sockets on loopback, real journals in tmp_path, short time-outs."""
+"""Clusters of three real nodes on one loop: real sockets on loopback, and real journals in tmp_path."""
 
 import asyncio
 import contextlib
+import random
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from raftpay.config import ClusterConfig, render_local
+from raftpay.config import ClusterConfig, RaftConfig, render_local
 from raftpay.errors import MembershipError
 from raftpay.ledger import Account, Transfer
 from raftpay.node import Node
+from raftpay.raft.engine import Engine
 from raftpay.wire.rpc import RpcDecoder, RpcResponse, encode_request
 
 DEADLINE_S = 20.0
@@ -120,21 +123,46 @@ class Client:
 
 
 class Cluster:
-    """Three nodes, some of them running."""
+    """Three nodes, some of them running.
+
+    Unless the file sets election timeouts they are long, because a busy machine stops the one loop of all nodes. That
+    costs little: the first election is hurried, and the next begins when a leader hangs up.
+    """
 
     def __init__(self, config: ClusterConfig, *, is_founded: bool = False) -> None:
+        if config.raft.election_timeout_max_s == RaftConfig().election_timeout_max_s:
+            config = replace(config, raft=replace(config.raft, election_timeout_min_s=1.5, election_timeout_max_s=2.0))
         self.config = config
         self.nodes: dict[str, Node] = {}
         self._clients: list[Client] = []
-        self._is_founded = is_founded
+        self._is_founded, self._is_new = is_founded, True
 
     async def start(self, *names: str, **options: Any) -> None:  # Any: Node.start's own
         """Start nodes; the first time that all run, the cluster is founded."""
         for name in names or tuple(self.config.nodes):
             self.nodes[name] = await Node.start(self.config, name, **options)
-        if not self._is_founded and self.nodes.keys() == self.config.nodes.keys():
-            self._is_founded = True
-            await until(self.try_found)
+        if self._is_new and self.nodes.keys() == self.config.nodes.keys():
+            self._is_new = False
+            if not self._is_founded:
+                await until(self.try_found)
+            await self._hurry_election()
+
+    async def _hurry_election(self) -> None:
+        engines = [node.raft._engine for node in self.nodes.values() if not node.node_config.joins]
+
+        def has_leader() -> bool:
+            return any(one.leader for one in engines)
+
+        def has_met(one: Engine) -> bool:
+            return bool(one.membership.members) and {*one.membership.others} <= one.membership.heard & {
+                *one.stock.reached
+            }
+
+        await until(lambda: has_leader() or all(map(has_met, engines)))
+        if not has_leader():
+            candidate = random.choice([one for one in engines if one.membership.counts_self])
+            for one in engines:
+                one.elections.leader_hung_up(may_stand=one is candidate)
 
     def try_found(self) -> bool:
         """Found the cluster as its operator does. False while the founders have yet to meet."""

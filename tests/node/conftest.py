@@ -20,7 +20,7 @@ def make_config(tmp_path: Path) -> Callable[..., ClusterConfig]:
         if "[journal]" not in settings:
             text += "[journal]\nsegment_bytes = 16777216\nreserve_bytes = 1048576\n"
         if "[raft]" not in settings:
-            text += "[raft]\nelection_timeout_min_s = 0.3\nelection_timeout_max_s = 0.5\nheartbeat_s = 0.03\n"
+            text += "[raft]\nheartbeat_s = 0.03\n"
         return parse(text, tmp_path / "cluster.toml")
 
     return make

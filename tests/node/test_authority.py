@@ -14,6 +14,7 @@ from raftpay.recovery.stores.store import FolderStore
 from raftpay_cli.root import run
 from tests.gateway.web import in_thread
 from tests.node.cluster import STEADY, backup_to, run_scenario, until
+from tests.node.test_access import level
 from tests.node.test_epochs import restored, running
 from tests.recovery.test_reconciling import raftpay
 
@@ -67,6 +68,7 @@ def test_only_the_promoted_site_answers_and_its_readers_rewind(run_cluster, tmp_
         assert (told.value.rewind_to, told.value.sequence) == (kept.cursor, 3)
         assert kept in [change async for change in client.changes(follow=False, rewinds=True)]
         await until(lambda: client.known.clusters._replaced)
+        await level(new)
         await doctor.examine()
         assert {node.status.founding_id for node in doctor.nodes} == {heir.raft.founding_id}
         assert set(await asyncio.to_thread(live_addresses, both)) & set(new.config.client_addresses)

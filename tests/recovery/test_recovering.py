@@ -47,7 +47,8 @@ def pay_until_the_end(cluster: LocalCluster, *, is_stale: bool) -> tuple[str, Pa
         payers.wait_for_more(500)
         left = cluster.wait_leader()
         if is_stale:
-            left = next(name for name in cluster.names if name != left)
+            index, left = cluster.wait_answer(left).applied_index, next(name for name in cluster.names if name != left)
+            cluster.wait(lambda: cluster.wait_answer(left).applied_index > index or None, 30, f"{left} lags")
             cluster.stop_node(left)
             payers.wait_for_more(500)
         cluster.kill_all()
