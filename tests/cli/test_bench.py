@@ -72,7 +72,7 @@ def test_every_load_is_measured_and_leaves_balances_of_zero(cluster: LocalCluste
         assert run["latency_ms"]["p50"] <= run["latency_ms"]["p999"] <= run["latency_ms"]["max"]
 
     compared = raftpay("bench", "compare", "a.json", "a.json", "--json")
-    assert {one["change"] for one in json.loads(compared.stdout)["differences"]} - {None} == {0.0}
+    assert {one["change"] for one in json.loads(compared.stdout)["differences"]} == {0.0}
 
 
 def test_a_result_that_the_load_does_not_expect_fails_the_bench(cluster: LocalCluster) -> None:
