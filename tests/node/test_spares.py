@@ -11,6 +11,7 @@ import pytest
 from raftpay import Account, AsyncClient, Transfer
 from raftpay.addresses import split_address
 from raftpay.config import parse, render_local
+from raftpay.errors import ClockError
 from raftpay.ledger import ACTS, AccountQuery
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.local.ports import free_pairs
@@ -19,7 +20,7 @@ from raftpay.recovery.backups import Backups
 from raftpay.recovery.heirs import Succession
 from raftpay.recovery.restoring import restore
 from raftpay.recovery.stores.store import FolderStore
-from raftpay.replica.automatic import steps_of
+from raftpay.replica.automatic import pause_of, steps_of
 from raftpay_cli.root import run
 from tests.node.cluster import Cluster, backup_to, run_scenario, until
 from tests.node.test_epochs import running
@@ -132,6 +133,23 @@ def test_a_spare_that_cannot_reach_the_backup_target_is_reported_and_gets_no_vot
             await until(lambda: cluster.nodes["n4"].raft.is_voter)
         finally:
             await cluster.close()
+
+    run_scenario(scenario)
+
+
+def test_a_pause_is_refused_while_the_time_is_not_known(run_cluster, monkeypatch):
+    def unknown():
+        raise ClockError("the time is not known")
+
+    async def scenario():
+        async with run_cluster() as cluster:
+            client = await cluster.client(leader := await cluster.leader())
+            monkeypatch.setattr(leader.raft.notes, "time_ns", unknown)
+
+            told = await client.refusal("pause_automation", 3600.0, "")
+
+            assert told == ("unavailable", "nothing was written: the time is not known")
+            assert pause_of(leader.replica) is None
 
     run_scenario(scenario)
 
