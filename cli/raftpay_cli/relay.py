@@ -112,10 +112,12 @@ def status(settings: Settings) -> int:
     """
     with open_client(settings) as client:
         seen = client.status()
-        if not seen.is_ready and seen.leader_address:
+        if not seen.is_ready and seen.leader_address and not settings.is_local:
             # A follower may lack the last report. Better that than nothing, if the leader is out of reach.
             with contextlib.suppress(NotCommitted):
                 seen = client.status(address=seen.leader_address)
+    if not seen.is_ready:
+        say(f"This is from {seen.name}, which does not lead: it may lack the latest reports.")
     found = seen.relays
     emit({"endpoints": msgspec.to_builtins(found)}, is_json=settings.is_json, table=lambda: _shown(found))
     return ExitCode.OK if all(one.state == "ok" for one in found) else ExitCode.REFUSED

@@ -31,7 +31,7 @@ async def listed(ledger, client=None):
     return (await (client or ledger.admin).status()).relays
 
 
-def test_relay_status_shows_the_last_report_though_the_node_that_is_asked_lags(run_cluster):  # noqa: F811
+def test_relay_status_shows_the_last_report_though_a_follower_lags(run_cluster, capsys, monkeypatch):  # noqa: F811
     async def scenario():
         async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
             follower, _ = await cluster.followers()
@@ -39,7 +39,13 @@ def test_relay_status_shows_the_last_report_though_the_node_that_is_asked_lags(r
             report = RelayReport("webhook.shop", "ab", "host/1", RelayProgress("start", is_stopped=True), 0)
             await client._ask(Operations.report_relay, OfRelay(report))
 
-            assert await asyncio.to_thread(run, ["relay", "status", "--address", follower.node_config.client]) == 1
+            # Otherwise the command learns all members, and may not ask this one.
+            monkeypatch.setattr("raftpay_cli.settings.Settings.addresses", lambda _: [follower.node_config.client])
+            words = ["relay", "status", "--address", follower.node_config.client]
+            assert await asyncio.to_thread(run, words) == 1
+            assert "may lack" not in capsys.readouterr().err
+            assert await asyncio.to_thread(run, [*words, "--local"]) == 0
+            assert f"from {follower.name}, which does not lead" in capsys.readouterr().err
 
     run_scenario(scenario)
 
