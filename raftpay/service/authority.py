@@ -30,9 +30,8 @@ class Authority:
             return "closed"
         if self._is_standby():
             return "standby"
-        # This may be what is left of a cluster that was replaced. An empty disk, which has only the first entry of
-        # every log, knows no ledger yet.
-        if raft.leader is None or raft.applied_index <= 1:
+        # This may be what is left of a cluster that was replaced.
+        if raft.leader is None or self.is_empty:
             return "leaderless"
         if not epoch.is_open:
             return "unopened"
@@ -42,6 +41,11 @@ class Authority:
             return "fenced" if self._is_fenced() else "live" if fence.may_acknowledge() else "unconfirmed"
         leader = raft.vitals.peers.get(raft.leader)
         return "live" if fence.has_looked and not (leader and leader.is_refusing) else "unconfirmed"
+
+    @property
+    def is_empty(self) -> bool:
+        """An empty disk has only the first entry of every log. Its epoch is a default, not that of its cluster."""
+        return self._raft.applied_index <= 1
 
     @property
     def may_judge(self) -> bool:

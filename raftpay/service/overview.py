@@ -49,9 +49,11 @@ class Overview:
     def greet(self, call: Call, asked: Greeting) -> None:
         call.outlet.lineage = asked.lineage
         epoch, standing = self._machine.epoch, self.authority.standing
+        # A client keeps the lineage of the first open ledger that it meets.
+        is_open = epoch.is_open and standing != "leaderless" and not self.authority.is_empty
         call.answer(
             Welcome(
-                **asdict(replace(described(epoch), is_open=epoch.is_open and standing != "leaderless")),
+                **asdict(replace(described(epoch), is_open=is_open)),
                 roles=tuple(sorted({operation.role.value for operation in call.caller.operations})),
                 standing=standing,
                 founding_id=self._raft.founding_id,

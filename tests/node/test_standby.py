@@ -1,6 +1,7 @@
 """A standby: a second cluster that follows the backup of the first, and takes over from it."""
 
 import asyncio
+import shutil
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
@@ -153,6 +154,25 @@ async def take_over(client: Client, *, accepts_loss: bool = False) -> None:
     """Ask again as the client library does."""
     while (response := await client.response(client.send("take_over", accepts_loss))).error is not None:
         assert response.error.code in ("unknown", "unavailable"), response.error
+
+
+def test_an_empty_node_of_a_standby_names_no_lineage_to_a_new_client(both: Both) -> None:
+    """A client keeps the first lineage that it is told, so after a promotion all its payments would be refused."""
+
+    async def scenario() -> None:
+        async with both() as (old, _, standby):
+            lost, *_ = await standby.followers()
+            for cluster in (old, standby):
+                for node in list(cluster.nodes.values()):
+                    await cluster.close_node(node)
+            shutil.rmtree(lost.node_config.data)
+            await standby.start(lost.name)
+
+            greeting = await (await standby.client(standby.nodes[lost.name])).call("greet", None)
+
+            assert (greeting["standing"], greeting["is_open"]) == ("standby", False)
+
+    run_scenario(scenario)
 
 
 def test_a_switch_loses_nothing(both: Both) -> None:
