@@ -136,6 +136,7 @@ class Lab:
         self.run_steps = run_at_once
         random.seed(seed)
         self.clock, self.random = clock, random.Random(seed)
+        self._timeouts = random.Random(f"timeouts {seed}")
         self.names = [f"n{number}" for number in range(1, size + 1)]
         self.disks = {name: SimDisk(seed=seed * 100 + number) for number, name in enumerate(self.names)}
         # As if the cluster had been founded before: these are the incarnations of the first disks.
@@ -218,6 +219,7 @@ class Lab:
             on_members=lambda: self._members_changed(name),
             on_renewed=lambda: self.renewed.append(name),
             snapshots=snapshots,
+            rng=self._timeouts,
         )
         self.members[name] = Member(name, disk, journal, engine, files, applied, snapshots)
         return self.members[name]
