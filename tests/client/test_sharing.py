@@ -471,10 +471,10 @@ def test_calls_are_taken_in_order_and_within_the_limits() -> None:
     async def test() -> None:
         loop = asyncio.get_running_loop()
         for _ in range(300):
-            calls = [
-                Call(EventBatch(b"", dice.choice([1, 5, 4000, 8190]), is_alone), is_alone, 1, 1, loop.create_future())
-                for is_alone in dice.choices([True, False], [1, 4], k=dice.randrange(12))
-            ]
+            calls = []
+            for is_alone in dice.choices([True, False], [1, 4], k=dice.randrange(12)):
+                count, more = dice.choice([(1, 0), (5, 0), (4000, 0), (8190, 0), (3000, 3000)])
+                calls.append(Call(EventBatch(b"", count, is_alone, more), is_alone, 1, 1, loop.create_future()))
             for call in calls:
                 if dice.random() < 0.1:
                     call.done.cancel()
@@ -483,7 +483,7 @@ def test_calls_are_taken_in_order_and_within_the_limits() -> None:
                 groups.append(group)
 
             assert [call for group in groups for call in group] == [c for c in calls if not c.done.done()]
-            assert all(sum(call.batch.count for call in group) <= BATCH_EVENTS_MAX for group in groups)
+            assert all(sum(c.batch.count + c.batch.more for c in group) <= BATCH_EVENTS_MAX for group in groups)
             assert all(len(group) == 1 for group in groups if any(call.is_alone for call in group))
 
     asyncio.run(test())
