@@ -126,18 +126,17 @@ class LimitedWrites:
     def _check(self, call: Call, request: CheckedRequest, prefix: str) -> Slices[None]:
         """In slices, because old holds and ids are looked up on disk."""
         term, was_ready, ledger = self._raft.term, self._raft.is_ready, self._ledger
-        # The steps between two slices together can take a full batch longer than an election timeout.
-        keep_alive = self._raft.keep_alive if request.size_bytes > 64 * KIB else lambda: None
+        pause = [None] if request.size_bytes > 64 * KIB else []
         events = transfers_in(request)
-        keep_alive()
+        yield from pause
         ids = [*{id_: None for event in events for id_ in (event.id, event.target_id) if id_}]
-        found = yield from ledger.queries.lookup_transfers(ids, lambda record: replace(record, metadata={}))
-        keep_alive()
+        found = yield from ledger.queries.lookup_transfers(ids, with_metadata=False)
+        yield from pause
         sight = Sight(prefix, events, {one.id: one for one in found if one is not None})
         credited = sight.credited_in_trial()
-        keep_alive()
+        yield from pause
         credited += yield from self._refunded_in_trial(request, prefix)
-        keep_alive()
+        yield from pause
         complaint = sight.complaint_about_credits(ledger.lookup_accounts([id_])[0] for id_ in dict.fromkeys(credited))
         if complaint := complaint or (yield from self._complaint_about_targets(call, sight.targets(), prefix)):
             call.refuse(FORBIDDEN, refusal(call.caller.name, prefix, complaint))

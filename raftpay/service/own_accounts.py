@@ -107,9 +107,10 @@ def transfers_in(request: CheckedRequest) -> list[Transfer]:
 def reversed_on_conditions(request: CheckedRequest) -> list[tuple[str, str]]:
     """The ids of its transactions that undo another one if conditions are met, each with the id of that."""
     # Each of them weighs as much as the most legs.
-    if request.event_count < LEGS_MAX or not isinstance(batch := _batch_of(request.encoded), _Outlines):
+    if request.event_count < LEGS_MAX or not request.is_transactions:
         return []
-    return [(event.id, event.reverses) for event in batch.events if event.reverses and event.has_conditions]
+    events = _batch_of(request.encoded).events
+    return [(event.id, event.reverses) for event in events if event.reverses and event.has_conditions]
 
 
 def used_by_transfers(events: Iterable[Transfer]) -> Iterator[str]:

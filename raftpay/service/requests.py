@@ -141,6 +141,10 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
         """Or transactions, which have the same results."""
         return bytes(memoryview(self.encoded)[:2]) in (b"\x92\x02", b"\x92\x06")
 
+    @property
+    def is_transactions(self) -> bool:
+        return bytes(memoryview(self.encoded)[:2]) == b"\x92\x06"
+
 
 def check_create_accounts(events: Buffer) -> CheckedRequest:
     """Check a batch of accounts, a msgpack array. Raises ProtocolError naming the event and the field."""

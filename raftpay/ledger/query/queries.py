@@ -167,16 +167,21 @@ class Queries:
         return accounts.currencies[accounts.rows[account_id]]
 
     def lookup_transfers(
-        self, ids: Sequence[str], keep: Callable[[TransferRecord], TransferRecord | None] = lambda record: record
+        self,
+        ids: Sequence[str],
+        keep: Callable[[TransferRecord], TransferRecord | None] = lambda record: record,
+        *,
+        with_metadata: bool = True,
     ) -> Slices[list[TransferRecord | None]]:
         """keep: what to return of a transfer, which has no status yet. Called as each is found, and may raise."""
         found, rows = dict[str, TransferRecord](), list[Movement]()
 
         def take(row: Movement) -> None:
+            bare = replace(row, metadata="") if row.metadata else row
             # A transaction's id finds its note.
-            if row.flags != NOTE and (record := keep(self._looked_up(row))):
+            if row.flags != NOTE and (record := keep(self._looked_up(row if with_metadata else bare))):
                 found[row.id] = record
-                rows.append(replace(row, metadata="") if row.metadata else row)
+                rows.append(bare)
 
         yield from self._all.visit(ids, take)
         yield from self._progress.complete(rows, found)
