@@ -19,6 +19,8 @@ from raftpay.raft.stock_engine import CANDIDATE, FOLLOWER, LEADER, StockEngine
 
 # Voters have so many tries before a learner stands.
 REFUSALS_MIN: Final = 4
+# A busy leader may be silent for so many more election timeouts, and waits so many times as long for a majority.
+BUSY_PATIENCE: Final = 4
 
 
 class Elections:
@@ -29,6 +31,8 @@ class Elections:
     ) -> None:
         self._stock, self._log, self._membership, self._reads = stock, log, membership, reads
         self._pace, self._rng = membership.pace, rng
+        # The term whose leader, this node or another, has said in its last heartbeat that it is busy; else None.
+        self._busy_term: int | None = None
         # When this node stands for election, unless it hears a leader. After a start it waits a whole timeout, because
         # an existing leader speaks within a heartbeat.
         self.deadline_s = 0.0
@@ -47,7 +51,29 @@ class Elections:
     def _wait(self) -> None:
         """Give others a whole timeout to speak as leader, drawn anew each time (Raft paper 5.2)."""
         pace = self._pace
-        self.deadline_s = now() + self._rng.uniform(pace.election_timeout_min_s, pace.election_timeout_max_s)
+        timeout_s = self._rng.uniform(pace.election_timeout_min_s, pace.election_timeout_max_s)
+        self.deadline_s = now() + timeout_s + self._grace_s
+
+    # ---- long work, which strikes all nodes alike and which no other leader would do faster -------------------------
+
+    @property
+    def _grace_s(self) -> float:
+        is_busy = self._busy_term == self._stock.term and self._stock.leader is not None
+        return BUSY_PATIENCE * self._pace.election_timeout_max_s if is_busy else 0.0
+
+    def note_busy(self, *, is_busy: bool) -> None:
+        """What a heartbeat of the current term says. It holds until the next one."""
+        grace_s, self._busy_term = self._grace_s, self._stock.term if is_busy else None
+        self.deadline_s += self._grace_s - grace_s
+
+    def working(self) -> Outgoing:
+        """This follower is applying a long entry: a sign of life for its leader, whose heartbeats are unread."""
+        leader = self._stock.leader
+        is_late = now() - self._leader_contact_s > 2 * self._pace.heartbeat_s
+        return [(leader, self._sign_of_life())] if leader is not None and is_late else []
+
+    def _sign_of_life(self) -> HeartbeatReply:
+        return HeartbeatReply(self._stock.term, 0, 0, is_full=self._log.journal.is_full)
 
     # ---- who leads --------------------------------------------------------------------------------------------------
 
@@ -82,7 +108,7 @@ class Elections:
         if not is_led or now() - self._leader_contact_s < self._pace.heartbeat_s:
             return []
         self.is_led_by(peer, term)
-        return [(peer, HeartbeatReply(term, 0, 0, is_full=self._log.journal.is_full))]
+        return [(peer, self._sign_of_life())]
 
     def leader_hung_up(self, *, may_stand: bool) -> None:
         """The leader has closed its connection: stand for election soon, or leave the first try to others.
@@ -91,6 +117,7 @@ class Elections:
         """
         self._reads.abandon(None)
         self._leader_contact_s = float("-inf")
+        self.note_busy(is_busy=False)
         self._stock.forget_leader()  # It cannot answer questions until it is back.
         if may_stand:
             self.deadline_s = min(self.deadline_s, now() + self._rng.uniform(0.1, 1.0) * self._pace.heartbeat_s)
@@ -158,7 +185,7 @@ class Elections:
 
     def _has_leader(self) -> bool:
         """Whether a leader is heard here, or this node leads and a majority answers it: nobody else should stand."""
-        horizon_s = now() - self._pace.election_timeout_min_s
+        horizon_s = now() - self._pace.election_timeout_min_s - self._grace_s
         is_leading = self._stock.role == LEADER and self._membership.is_majority(self._stock.heard_since(horizon_s))
         return is_leading or self._leader_contact_s > horizon_s
 

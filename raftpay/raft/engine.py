@@ -17,7 +17,7 @@ from raftpay.errors import EngineStoppedError, NotLeaderError
 from raftpay.raft.applying import Applier, Done
 from raftpay.raft.catch_up import holds_entry
 from raftpay.raft.determinism import now
-from raftpay.raft.elections import Elections
+from raftpay.raft.elections import BUSY_PATIENCE, Elections
 from raftpay.raft.entries import REGULAR
 from raftpay.raft.following import Following
 from raftpay.raft.foundation import Foundation
@@ -56,9 +56,6 @@ __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine"]
 
 # So much log is applied in a few milliseconds.
 LITTLE_BYTES: Final = 64 * 1024
-
-# A leader that has just been busy waits so many times as long for a majority before it steps down.
-_BUSY_PATIENCE = 4
 
 
 class Engine:
@@ -252,18 +249,30 @@ class Engine:
 
     def _tick_as_leader(self) -> None:
         self._commit()
-        timeout_s = 2 * self.pace.election_timeout_max_s
         # After long work the replies are still unread, and the followers have the same work to do.
-        patience = _BUSY_PATIENCE if now() - self._kept_alive_s < 2 * timeout_s else 1
-        self.stock.tick_as_leader(fallback_timeout_s=patience * timeout_s)
+        patience = BUSY_PATIENCE if self._is_busy else 1
+        self.stock.tick_as_leader(fallback_timeout_s=patience * 2 * self.pace.election_timeout_max_s)
         self.applier.advance()
         if self.stock.role == LEADER and now() > self._heartbeat_due_s:
             self._speak()
         self.changes.tick()
 
-    def keep_alive(self) -> None:
-        """Send heartbeats if they are overdue. Changes nothing else, so it may be called while an entry is applied."""
-        if self.stock.role == LEADER and now() > max(self._heartbeat_due_s, self._kept_alive_s) + self.pace.heartbeat_s:
+    @property
+    def _is_busy(self) -> bool:
+        """This leader has just done long work, and more may follow."""
+        return now() - self._kept_alive_s < BUSY_PATIENCE * self.pace.election_timeout_max_s
+
+    def keep_alive(self, *, expects_work: bool = False) -> None:
+        """Long work is making progress: send the heartbeats or replies that are overdue. Changes nothing else, so it
+        may be called while an entry is applied.
+
+        expects_work: the next step may be long, and cannot call this. A leader tells its followers now.
+        """
+        if self.stock.role != LEADER:
+            if now() > self._kept_alive_s + self.pace.heartbeat_s and (replies := self.elections.working()):
+                self._kept_alive_s = now()
+                self._send_all(replies)
+        elif expects_work or now() > max(self._heartbeat_due_s, self._kept_alive_s) + self.pace.heartbeat_s:
             self._kept_alive_s = now()
             self._send_heartbeats(self.replication.connected())
 
@@ -409,6 +418,7 @@ class Engine:
         if self.elections.is_led_by(peer, message.term):
             self.leader_commit_index = message.commit_index
             self.pace.follow(message.round_trip_us)
+            self.elections.note_busy(is_busy=message.is_busy)
             self.notes.from_leader(message.note)
             self.membership.promises.note(peer, index=message.held_index)
             self._commit_to(self.following.committed(message.commit_index))
@@ -450,7 +460,8 @@ class Engine:
                 self.snapshots.compaction.offer_to(peer, self.term, self._send)
 
     def _send_heartbeats(self, peers: Iterable[str]) -> None:
-        heartbeat = self.replication.heartbeat(self.notes.to_followers())
+        heartbeat = self.replication.heartbeat(self.notes.to_followers(), is_busy=self._is_busy)
+        self.elections.note_busy(is_busy=heartbeat.is_busy)
         for peer in peers:
             self._send(peer, heartbeat)
 

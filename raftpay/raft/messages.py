@@ -149,7 +149,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
 
     round: grows with each requested confirmation of leadership. sent_us: microseconds on the leader's own clock. Both
         are returned in the reply. round_trip_us: determines the election times of all members (pace.py). held_index:
-        the last committed entry that is fsynced on the leader's own disk.
+        the last committed entry that is fsynced on the leader's own disk. is_busy: the next heartbeat may be late.
     """
 
     term: Count
@@ -159,6 +159,7 @@ class Heartbeat(Struct, frozen=True, array_like=True, tag=18):
     note: LeaderNote = LeaderNote()
     round_trip_us: Count = 0
     held_index: Count = 0
+    is_busy: bool = False
 
 
 class HeartbeatReply(Struct, frozen=True, array_like=True, tag=19):

@@ -462,10 +462,10 @@ class RaftNode:
         self._engine.applier.is_paused = True
         return lambda: self._driver.act(self._engine.applier.resume)
 
-    def keep_alive(self) -> None:
-        """Call it during work that blocks the event loop, so that the followers do not elect another leader."""
+    def keep_alive(self, *, expects_work: bool = False) -> None:
+        """Call it during work that blocks the event loop, so that no other leader is elected. See Engine."""
         if not self.failure.done():
-            self._engine.keep_alive()
+            self._engine.keep_alive(expects_work=expects_work)
 
     def cannot_serve(self, why: str) -> None:
         """Ask another node to lead, unless one was asked a moment ago."""

@@ -174,11 +174,11 @@ class Replication:
         """The followers that can be reached."""
         return [peer for peer in self.followers if peer in self._stock.reached]
 
-    def heartbeat(self, note: LeaderNote) -> Heartbeat:
+    def heartbeat(self, note: LeaderNote, *, is_busy: bool) -> Heartbeat:
         stock, sent_us = self._stock, int(now() * 1e6)
         held_index = min(stock.commit_index, self._log.journal.synced_index)
         round_trip_us = self._membership.pace.round_trip_us
-        return Heartbeat(stock.term, stock.commit_index, self.round, sent_us, note, round_trip_us, held_index)
+        return Heartbeat(stock.term, stock.commit_index, self.round, sent_us, note, round_trip_us, held_index, is_busy)
 
     def answered(self, peer: str, reply: AppendReply) -> Outgoing:
         """Handle a follower's reply from the current term. Returns the messages that there is room for now."""

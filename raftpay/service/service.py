@@ -132,14 +132,12 @@ class Service:
                 entry.check or entry.is_long or operation.request is Lookup
             ):
                 raise TooLargeError(f"params: found {call.size_bytes} bytes, expected at most {REQUEST_BYTES_MAX}")
-            request = read()
             if call.size_bytes > REQUEST_BYTES_MAX:
-                self._raft.keep_alive()
+                self._raft.keep_alive(expects_work=True)
+            request = read()
             if caller.accounts and (complaint := complaint_about(operation, entry.uses, request, caller.accounts)):
                 call.refuse(FORBIDDEN, refusal(caller.name, caller.accounts, complaint))
                 return
-            if call.size_bytes > REQUEST_BYTES_MAX:
-                self._raft.keep_alive()
             if isinstance(call, Echoing):
                 call.expect(request, caller.accounts, self._ledger, self.reads)
             entry.handle(self, call, request)

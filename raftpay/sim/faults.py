@@ -26,7 +26,7 @@ KINDS: Final = {
     "torn": "a process is killed, or loses power, in the middle of a write or fsync",
     "power": "a machine loses power: any subset of its unsynced sectors and names is lost",
     "blackout": "all machines lose power, or are restarted, at once",
-    "pause": "a process is stopped for a while (SIGSTOP)",
+    "pause": "a process is stopped for a while (SIGSTOP), or does long work",
     "stall": "a process is held up between two readings of its clock",
     "partition": "no packet between one part of the cluster and the rest",
     "oneway": "no packet from one node to another; the other direction works",
@@ -48,6 +48,8 @@ KINDS: Final = {
     sickness.KIND: "for seconds a process is starved, or all its links or its disk are slow",
 }
 ROLES: Final = ("leader", "follower", "candidate", "down")
+# This share of pauses is long work, of which a leader tells its followers first.
+ANNOUNCED_PAUSES: Final = 0.25
 # A process that is down cannot be paused or stalled, write elsewhere or hand over.
 IMPOSSIBLE: Final = {
     (kind, "down") for kind in ("pause", "stall", "sick", "misdirect", "transfer")
@@ -217,10 +219,12 @@ class Faults:
         member.end(why="killed, to end again within its next start")
         return ending
 
-    def _pause(self, _fault: Fault, member: SimNode, _rng: random.Random) -> Callable[[], None] | None:
+    def _pause(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
         life = member.life
         if life is None:
             return self._miss()
+        if life.is_open and rng.random() < ANNOUNCED_PAUSES:
+            life.loop.deliver(partial(life.raft.keep_alive, expects_work=True))
         life.loop.pause()
         return life.loop.resume
 

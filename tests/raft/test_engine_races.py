@@ -197,27 +197,3 @@ def test_a_node_that_returns_is_sent_its_backlog_once(lab: Lab) -> None:
 
 def _size(message: Message) -> int:
     return sum(len(entry.payload) for entry in message.entries) if isinstance(message, AppendEntries) else 0
-
-
-def test_a_leader_stays_through_long_work_but_not_through_a_partition(lab: Lab) -> None:
-    leader = lab.elect("n1")
-    term = leader.term
-
-    def work(seconds: float) -> None:
-        """The leader neither ticks nor reads."""
-        for _ in range(int(seconds / 0.02)):
-            lab.clock.now_s += 0.02
-            leader.keep_alive()
-            for name, other in (("n2", "n3"), ("n3", "n2")):
-                lab.deliver("n1", name)
-                lab.deliver(other, name)
-                lab.tick(name)
-        lab.tick("n1")
-
-    work(3 * leader.options.election_timeout_max_s)
-    lab.settle()
-    assert (lab.leader(), leader.term) == ("n1", term)
-
-    lab.isolate("n1")
-    work(9 * leader.options.election_timeout_max_s)
-    assert not leader.is_ready
