@@ -2,7 +2,8 @@
 
 1. A node that has heard its leader within the shortest election timeout grants no pre-vote (Raft thesis 9.6), so that
    nobody deposes a leader that others hear; it may if the leader has closed the connection.
-2. A leader that no majority has answered for two election timeouts steps down (6.2).
+2. A leader that no majority has answered for two election timeouts steps down (6.2). For a while after it has
+   announced long work, it may wait BUSY_PATIENCE times as long.
 
 Breaking them loses no entries, only availability. Called by node.py with every message that arrives.
 """
@@ -10,6 +11,7 @@ Breaking them loses no entries, only availability. Called by node.py with every 
 from collections.abc import Callable
 from typing import Final
 
+from raftpay.raft.elections import BUSY_PATIENCE
 from raftpay.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -24,6 +26,8 @@ from raftpay.sim.trace import Trace
 
 # Timers fire every quarter of a heartbeat, and an iteration of the loop may take long.
 STEP_DOWN_SLACK_S: Final = 0.1
+# A starved process runs at whole periods, so it can read two messages exactly one timeout apart.
+ROUNDING_S: Final = 1e-9
 
 
 class Contacts:
@@ -31,7 +35,7 @@ class Contacts:
 
     def __init__(self, options: RaftOptions, trace: Trace, clock: Callable[[], float]) -> None:
         self._options, self._trace, self._clock = options, trace, clock
-        self._leader_s = float("-inf")
+        self._leader_s = self._busy_until_s = float("-inf")
         # When each peer last answered this leader, or became a voter in its term.
         self._answered_s: dict[str, float] = {}
         self._term, self._members_index = 0, -1
@@ -56,11 +60,17 @@ class Contacts:
         if peer == raft.leader:
             self._leader_s = float("-inf")
 
+    def announce_work(self, raft: RaftNode) -> None:
+        """As the service does before it decodes a very large request."""
+        raft.keep_alive(expects_work=True)
+        if raft.role == "leader":
+            self._busy_until_s = self._clock() + BUSY_PATIENCE * raft.pace.election_timeout_max_s
+
     def sending(self, message: Message) -> None:
         """Rule 1."""
         if isinstance(message, PreVoteReply) and message.granted:
             heard_for_s = self._clock() - self._leader_s
-            if heard_for_s < self._options.election_timeout_min_s:
+            if heard_for_s < self._options.election_timeout_min_s - ROUNDING_S:
                 raise self._trace.violated(
                     "no vote against a leader that is heard",
                     f"{self._options.name} grants {message}, {heard_for_s:.3f} s after hearing the leader",
@@ -74,7 +84,8 @@ class Contacts:
         latest_s = self._majority_s
         if latest_s is None:
             latest_s = self._majority_s = self._latest_majority_s()
-        if now_s - latest_s <= 2 * raft.pace.election_timeout_max_s:
+        patience = BUSY_PATIENCE if now_s < self._busy_until_s else 1
+        if now_s - latest_s <= patience * 2 * raft.pace.election_timeout_max_s:
             self._lonely_since_s = None
         elif self._lonely_since_s is None:
             self._lonely_since_s = now_s

@@ -224,7 +224,7 @@ class Faults:
         if life is None:
             return self._miss()
         if life.is_open and rng.random() < ANNOUNCED_PAUSES:
-            life.loop.deliver(partial(life.raft.keep_alive, expects_work=True))
+            life.loop.deliver(partial(life.contacts.announce_work, life.raft))
         life.loop.pause()
         return life.loop.resume
 

@@ -117,5 +117,5 @@ class Unattended:
         if info is None or info.arming is None:
             return True
         return "promote --accept-loss" in info.arming.held_back or (
-            info.arming.state == "armed" and info.arming.held_back != ""
+            info.arming.state in ("armed", "paused") and info.arming.held_back != ""
         )

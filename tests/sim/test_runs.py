@@ -51,6 +51,20 @@ def test_a_payer_who_repeats_a_refused_payment_during_a_promotion_may_have_paid(
     assert explain(Plan(446085974, nodes=5, requests=300)) == ""
 
 
+def test_a_leader_that_has_announced_long_work_may_wait_longer_for_a_majority() -> None:
+    assert explain(Plan(877250668383, requests=50, spares=True)) == ""
+
+
+@pytest.mark.long
+def test_a_pre_vote_may_be_granted_exactly_one_timeout_after_the_leader_was_heard() -> None:
+    assert explain(Plan(877250668850, spares=True)) == ""
+
+
+@pytest.mark.long
+def test_a_standby_that_a_logged_pause_holds_back_is_promoted_by_hand() -> None:
+    assert explain(Plan(877250670067, spares=True)) == ""
+
+
 def test_a_deposed_leader_may_replace_a_copy_that_no_commit_has_counted() -> None:
     assert explain(Plan(920833121022, nodes=5, requests=300)) == ""
 
