@@ -64,7 +64,8 @@ class Delivery:
 
         async def send_after(earlier: list[asyncio.Task[None]], event: Event) -> None:
             while earlier:
-                await earlier.pop()
+                # Unshielded, cancelling would recurse through all the tasks that wait for each other.
+                await asyncio.shield(earlier.pop())
             async with slots:
                 await self.deliver([event])
             for account in event.accounts:
