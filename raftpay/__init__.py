@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftpay.money.decimals import to_decimal, to_minor
     from raftpay.money import AmountError
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 __all__ = [
     "Account", "AccountBalances", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AmountError",

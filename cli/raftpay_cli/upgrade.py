@@ -15,7 +15,7 @@ def upgrade() -> None:
     """Finish an upgrade that is held.
 
     A cluster switches to the new format when its last node is upgraded, and cannot go back. To keep the way back open,
-    start the upgraded nodes with RAFTPAY_HOLD_UPGRADE=0.3.0 in their environment. `raftpay status` shows the hold.
+    start the upgraded nodes with RAFTPAY_HOLD_UPGRADE=0.4.0 in their environment. `raftpay status` shows the hold.
     """
 
 

@@ -51,8 +51,8 @@ _SIZES: Final = WindowSizes()
 DAY_S: Final = 86_400
 # Not a key of the cluster file, or a flag: the old release would refuse to start with those.
 HOLD_VARIABLE: Final = "RAFTPAY_HOLD_UPGRADE"
-# The release that nodes can go back to, and its command version.
-_PREVIOUS_RELEASE, _PREVIOUS_VERSION = "0.3.0", 4
+# The releases that nodes can go back to, and their command versions.
+_HELD_VERSIONS: Final = {"0.3.0": 4, "0.4.0": 5}
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,12 +256,12 @@ def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOption
 
 def _held_version() -> int:
     found = os.environ.get(HOLD_VARIABLE, "")
-    if found not in ("", _PREVIOUS_RELEASE):
+    if found and found not in _HELD_VERSIONS:
         raise ConfigError(
-            f"{HOLD_VARIABLE}: found {found!r}, expected {_PREVIOUS_RELEASE}, the only release that a node can go back "
-            "to. Correct it, or unset it to upgrade for good"
+            f"{HOLD_VARIABLE}: found {found!r}, expected {' or '.join(_HELD_VERSIONS)}, the releases that a node can "
+            "go back to. Correct it, or unset it to upgrade for good"
         )
-    return _PREVIOUS_VERSION if found else 0
+    return _HELD_VERSIONS.get(found, 0)
 
 
 def _raft_options(config: ClusterConfig, name: str) -> RaftOptions:

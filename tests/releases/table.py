@@ -62,6 +62,7 @@ RELEASES: Final = (
     Release("ca7468e"),
     Release("a623c7f"),
     Release("7b0d09e", has_transactions=True, hold="0.3.0"),
+    Release("0b34447", has_transactions=True, hold="0.4.0"),
 )
 
 
