@@ -115,6 +115,7 @@ CASES: Final = [
     _shop("related_transfers", "", lambda: ["pool"]),
     _shop("related_transfers", "a hold of many adjustments", lambda: ["tab"]),
     Case("period"),
+    Case("clock"),
     Case("set_day_offset", "", lambda: [60]),
     Case("close_period", "", lambda: ["2024-01-31"]),
     Case("packed_changes", "a chain of 64 MB", lambda: [_before_chain[-1], FULL]),

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     )
     from raftpay.money.decimals import to_decimal, to_minor
     from raftpay.money import AmountError
+    from raftpay.operations import LedgerClock
 
 __version__ = "0.5.0"
 
@@ -30,11 +31,11 @@ __all__ = [
     "Account", "AccountBalances", "AccountFlag", "AccountQuery", "AccountRecord", "AccountsQuery", "AmountError",
     "AsyncClient", "BalanceRecord", "BalanceSheet", "BalancesQuery", "BooksRestored", "Change", "ChangePage", "Client",
     "ClientError", "Condition", "CreateAccountResult", "CreateTransferResult", "CurrencyTotals", "CursorLost",
-    "GroupTotals", "HoldsQuery", "Loss", "MovedLeg", "NodeStatus", "NotCommitted", "OperatorAction", "OperatorResult",
-    "Outcome", "OutcomeUnknown", "Outcomes", "Page", "PeriodLock", "RaftpayError", "Rejected", "ResultClass",
-    "StateDigest", "Transaction", "TransactionOutcome", "TransactionOutcomes", "TransactionRecord", "Transfer",
-    "TransferFlag", "TransferQuery", "TransferRecord", "TrialBalance", "ValueQuery", "__version__", "new_id",
-    "to_decimal", "to_minor",
+    "GroupTotals", "HoldsQuery", "LedgerClock", "Loss", "MovedLeg", "NodeStatus", "NotCommitted", "OperatorAction",
+    "OperatorResult", "Outcome", "OutcomeUnknown", "Outcomes", "Page", "PeriodLock", "RaftpayError", "Rejected",
+    "ResultClass", "StateDigest", "Transaction", "TransactionOutcome", "TransactionOutcomes", "TransactionRecord",
+    "Transfer", "TransferFlag", "TransferQuery", "TransferRecord", "TrialBalance", "ValueQuery", "__version__",
+    "new_id", "to_decimal", "to_minor",
 ]
 
 _ROOMS: Final = {
@@ -47,6 +48,7 @@ _ROOMS: Final = {
     },
     "raftpay.money.decimals": {"to_decimal", "to_minor"},
     "raftpay.money": {"AmountError"},
+    "raftpay.operations": {"LedgerClock"},
 }
 # fmt: on
 

@@ -1,5 +1,6 @@
 """The methods of AsyncClient for finance and support: sums, value dates, the period lock, and a payment's steps."""
 
+import time
 from calendar import monthrange
 from datetime import date
 from typing import Unpack
@@ -12,7 +13,7 @@ from raftpay.client.sums import Adding
 from raftpay.errors import Rejected
 from raftpay.ledger import BalanceSheet, BalancesQuery, Page, PeriodLock, TransferRecord, ValueQuery
 from raftpay.ledger.results import SettingResult
-from raftpay.operations import Operations
+from raftpay.operations import LedgerClock, Operations
 
 
 class Reports(Core):
@@ -43,6 +44,19 @@ class Reports(Core):
             if error.code != "unsupported":
                 raise
             return PeriodLock(None, 0)  # Neither can be set while a node runs an older release.
+
+    async def clock(self, **how: Unpack[How]) -> LedgerClock:
+        """Return the ledger's present time, and the offset of its days.
+
+        Nodes before 0.5.0 do not tell their time. With those it is this machine's.
+        """
+        try:
+            return await self._ask(Operations.clock, rows.Question(), **how)
+        except Rejected as error:
+            if error.code != "unsupported":
+                raise
+        offset_minutes = (await self.period(**how)).offset_minutes
+        return LedgerClock(time.time_ns(), offset_minutes)
 
     async def close_period(
         self, through: date, *, confirm: date, mid_month: bool = False, deadline_s: float | None = None

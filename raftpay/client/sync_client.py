@@ -241,6 +241,7 @@ class Client:
 
     value_transfers = _blocking(AsyncClient.value_transfers)
     related_transfers = _blocking(AsyncClient.related_transfers)
+    clock = _blocking(AsyncClient.clock)
     period = _blocking(AsyncClient.period)
     close_period = _blocking(AsyncClient.close_period)
     set_day_offset = _blocking(AsyncClient.set_day_offset)

@@ -49,6 +49,7 @@ from raftpay.operations.recovery import Welcome as Welcome
 from raftpay.operations.relays import Nanoseconds, RelayAction, RelayReply, RelayReport, Word
 from raftpay.operations.replies import AccessInfo as AccessInfo
 from raftpay.operations.replies import Founded as Founded
+from raftpay.operations.replies import LedgerClock as LedgerClock
 from raftpay.operations.replies import MemberInfo as MemberInfo
 from raftpay.operations.replies import MemberList as MemberList
 from raftpay.operations.replies import MembersChanged as MembersChanged
@@ -451,6 +452,7 @@ class Operations:
     balances = Scan(OfBalances, SumPart, Role.READER, "One part of the sums by prefix. Amounts are decimal text.")
     value_transfers = Scan(OfValueDates, Page[TransferRecord], Role.READER, "A page of a statement by value date.")
     related_transfers = Scan(OfPayment, list[TransferRecord], Role.READER, "A payment from its hold to its refunds.")
+    clock = Query(Question, LedgerClock, Role.READER, "The ledger's present time, and where days end.")
     period = Query(Question, PeriodLock, Role.READER, "The last closed day, and where days end.")
     close_period = Write(PeriodEnd, Outcome, Role.CONTROLLER, "Closes all days up to one, for good.", look_at=None)
     set_day_offset = Write(DayOffset, Outcome, Role.CONTROLLER, "Sets where days end.", look_at="`raftpay period show`")

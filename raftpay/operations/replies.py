@@ -1,5 +1,7 @@
 """The replies about totals, members and access."""
 
+from datetime import datetime, timedelta, timezone
+
 from msgspec import Struct
 
 from raftpay.ledger import CurrencyTotals
@@ -71,3 +73,23 @@ class AccessInfo(Struct, frozen=True):
     accounts: str
     without: tuple[str, ...] = ()
     extra: tuple[str, ...] = ()
+
+
+class LedgerClock(Struct, frozen=True):
+    """A reading of the ledger's clock.
+
+    time: nanoseconds since the epoch. offset_minutes: how far the ledger's days are ahead of UTC.
+    """
+
+    time: int
+    offset_minutes: int
+
+    @property
+    def zone(self) -> timezone:
+        """The zone in which the ledger's days begin at midnight."""
+        return timezone(timedelta(minutes=self.offset_minutes))
+
+    @property
+    def now(self) -> datetime:
+        """The time of this reading in the ledger's zone. Its `date()` is the ledger's present day."""
+        return datetime.fromtimestamp(0, self.zone) + timedelta(microseconds=self.time // 1000)

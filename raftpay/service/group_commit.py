@@ -155,6 +155,14 @@ class GroupCommit:
             return str(error)
         return ""
 
+    def now_ns(self) -> int:
+        """Return the time that a command would get now. A node that cannot give one returns its best estimate."""
+        if self._raft.is_ready:
+            with suppress(ClockError):
+                return self._time.now()
+        clocks = self._raft.notes.clocks
+        return max(self._ledger.time, clocks.agreed_ns or clocks.wall_ns())
+
     # ---- incoming requests ------------------------------------------------------------------------------------------
 
     def check_writable(self) -> None:

@@ -29,7 +29,7 @@ from raftpay.indicators import Samples
 from raftpay.ledger import ID_LENGTH_MAX, ChangePage, Ledger, UpdateAccount
 from raftpay.ledger.slices import Slices
 from raftpay.money.units import units_in
-from raftpay.operations import Kind, Lookup, OfTransfers, Operation, Operations, Question, Read, Request
+from raftpay.operations import Kind, LedgerClock, Lookup, OfTransfers, Operation, Operations, Question, Read, Request
 from raftpay.replica.epochs import Epoch
 from raftpay.replica.replica import Replica
 from raftpay.service import own_accounts, reports, requests
@@ -263,6 +263,12 @@ class Service:
         else:
             call.refuse(f"{INVALID}/{error.code}", str(error))
 
+    def _clock(self, call: Call, asked: Question) -> None:
+        def answer(ledger: Ledger, *_: object) -> LedgerClock:
+            return LedgerClock(self.group_commit.now_ns(), reports.period_lock(ledger).offset_minutes)
+
+        self._question(answer, call, asked, is_heavy=False)
+
     def _state_digest(self, call: Call, asked: operations.DigestAt) -> None:
         applied = self._raft.applied_index
         if asked.index is not None and applied < asked.index:
@@ -370,6 +376,7 @@ ENTRIES: Final[dict[Operation[Any, Any], Entry]] = {  # Any: each row has types 
     Operations.related_transfers: _query(
         lambda ledger, at, q: ledger.queries.related_transfers(q.transfer_id, at.prefix), _NONE
     ),
+    Operations.clock: Entry(Service._clock, _NONE),
     Operations.period: _query(lambda ledger, *_: reports.period_lock(ledger), _NONE, lambda _: 0),
     Operations.close_period: Entry(lambda s, *a: s.acts.close_period(*a), _ALL),
     Operations.set_day_offset: Entry(lambda s, *a: s.acts.set_day_offset(*a), _ALL),

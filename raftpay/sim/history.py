@@ -263,7 +263,7 @@ def watched(history: History, begin: Begin, state: State, is_altered: Callable[[
             _, events = _names_of(request.encoded)
             call = _Write(call, history, history.attempt(*(event.id for event in events)))
         # How a sum is split depends on what is paid meanwhile. accountant.py checks the whole.
-        elif operation.is_about_books and operation is not Operations.balances:
+        elif operation.is_about_books and operation not in (Operations.balances, Operations.clock):
             call = _Ask(call, history, history.question(operation, request), state, is_altered)
         begin(call, operation, lambda: request)
 

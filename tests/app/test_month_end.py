@@ -32,6 +32,16 @@ def ledger(client):
     assert all(outcome for _, outcome in send(client, events))
 
 
+def test_the_clock_goes_on_between_writes_and_has_the_offset_of_the_days(client, cluster):
+    (last,) = client.lookup_transfers(["bonus"])
+    first, second = client.clock(), client.clock()
+
+    assert last.timestamp < first.time < second.time
+    assert first.now.isoformat().endswith("+01:00")
+    assert first.now.timestamp() == pytest.approx(first.time / 1e9, abs=0.001)
+    assert all(client.clock(address=address).time >= last.timestamp for address in cluster.addresses)
+
+
 def test_sums_by_booking_and_by_value(client, web, cluster):
     for by, balance in (("booking", 700), ("value", 1290)):
         query, words = f"prefix=c:&at={MARCH}&by={by}", ("balances", "c:", f"--at={MARCH}", f"--by={by}")

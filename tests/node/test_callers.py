@@ -27,6 +27,7 @@ READING = WATCHING | {
     "value_transfers",
     "related_transfers",
     "period",
+    "clock",
     "changes",
     "packed_changes",
     "report_relay",

@@ -86,6 +86,7 @@ def test_payers_ask_every_question_about_the_books() -> None:
         "list_access",
         *("open_holds", "balances", "period", "related_transfers", "value_transfers"),
         "units",
+        "clock",  # Its answer does not follow from the log, so the history cannot check it.
         "changes",
         "packed_changes",
         "lookup_transactions",
