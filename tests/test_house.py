@@ -22,6 +22,7 @@ FLOORS = {
     "addresses": 0,
     "zstd": 0,
     "times": 0,
+    "lease_clock": 0,
     "drafts": 0,
     "indicators": 0,
     "ledger": 0,

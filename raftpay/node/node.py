@@ -97,7 +97,9 @@ class Node:
 
             self.following = following.Following(replica, config.cluster_id, config.standby, parts.outside)
             self.promoting = promoting.Promoting(replica, config.cluster_id, self.following, parts.outside)
-        protection = Protection(self.shipping, self.fence, self.inheriting, self.following, self.promoting)
+        protection = Protection(
+            self.shipping, self.fence, self.inheriting, self.following, self.promoting, parts.outside.lease_clock()
+        )
         self.service = Service(config, name, replica, protection)
         self.front = ClientFront(config.limits, parts.watched(self.service.begin))
         self._opened = opened.pop_all()

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Protocol
 
+from raftpay.lease_clock import LeaseClock
 from raftpay.operations import ArmStandby, FollowingInfo, Predecessor, Rejoin, ShippingInfo
 from raftpay.operations.recovery import ArmingInfo, RejoinState
 
@@ -73,4 +74,5 @@ class Protection:
     fence: Fences | None
     inheriting: Inherits | None
     following: Follows | None
-    promoting: Promotes | None = None
+    promoting: Promotes | None
+    lease_clock: LeaseClock

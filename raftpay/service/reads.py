@@ -4,7 +4,7 @@ A read that arrives during a round waits for the next one, because a round cover
 began. So any number of readers causes at most two rounds in flight, and each reader waits for at most two.
 
 A read that may be a little old is answered at once, as long as the last round began recently enough. Only this node's
-monotonic clock measures that.
+lease clock measures that, so the time of a suspend counts.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ from typing import Final
 
 from raftpay.config import LimitsConfig
 from raftpay.errors import RaftError
+from raftpay.lease_clock import LeaseClock
 from raftpay.ledger.slices import Job, RunJob
 from raftpay.raft.node import RaftNode
 from raftpay.service.calls import OVERLOADED, UNAVAILABLE, Call, Refusals
@@ -26,7 +27,9 @@ _SHORT_BYTES_MAX: Final = 1024
 class LinearizableReads:
     """Reads waiting for a barrier. A round has a time limit, because without a majority it would never end."""
 
-    def __init__(self, raft: RaftNode, refusals: Refusals, limits: LimitsConfig, run_job: RunJob) -> None:
+    def __init__(
+        self, raft: RaftNode, refusals: Refusals, limits: LimitsConfig, run_job: RunJob, clock: LeaseClock
+    ) -> None:
         self._raft = raft
         self._refusals = refusals
         self._waiting_max = limits.queue_requests_max
@@ -37,7 +40,7 @@ class LinearizableReads:
         # The current round, and the reads that it covers.
         self._round: asyncio.Task[None] | None = None
         self._served: list[Question] = []
-        self._loop = asyncio.get_running_loop()
+        self._now_s = clock.now_s
         # When the current round began, and the last one that was confirmed: the state is as new as any answer given
         # before that.
         self._begun_s = self._confirmed_s = float("-inf")
@@ -76,7 +79,7 @@ class LinearizableReads:
         self, call: Call, steps: Iterator[Job | None], *, age_max_s: float, is_heavy: bool = False
     ) -> None:
         """Answer the call at once if this node's state is known to be at most so old, else as `submit` does."""
-        age_s = self._loop.time() - self._confirmed_s
+        age_s = self._now_s() - self._confirmed_s
         if age_s > age_max_s:
             self.submit(call, steps, is_heavy=is_heavy)
             return
@@ -109,7 +112,7 @@ class LinearizableReads:
         for call, _, _ in self._served:
             self._due.count_in(call, -1)
         self.round_count += 1
-        self._begun_s = self._loop.time()
+        self._begun_s = self._now_s()
         self._round = asyncio.create_task(self._confirm(), name="read barrier")
         self._round.add_done_callback(self._confirmed)
 

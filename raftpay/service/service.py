@@ -99,7 +99,7 @@ class Service:
         self.overview = Overview(config, name, replica, protection)
         self._refusals = Refusals(name, self.overview.client_address, lambda: raft.waits_for)
         self.group_commit = GroupCommit(config, replica, self._refusals, protection.fence)
-        self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run)
+        self.reads = LinearizableReads(raft, self._refusals, config.limits, replica.jobs.run, protection.lease_clock)
         self.tails = Tails(replica, config.limits, partial(self._question, _changes))
         self.openings = Openings(config, replica, self.group_commit, self.reads, self._refusals, protection=protection)
         self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])

@@ -36,7 +36,7 @@ from raftpay.sim.life import NEXT_COMMAND_VERSION, Life, WatchedMachine
 from raftpay.sim.loop import Schedule
 from raftpay.sim.settings import CLUSTER
 from raftpay.sim.sockets import ConnectedLoop, Sockets
-from raftpay.sim.story import LEASES, Ending, Story
+from raftpay.sim.story import LEASES, Ending, Story, Suspend
 from raftpay.sim.target import Buckets, Way
 
 # When everything is lost; at the end of the run if that is earlier.
@@ -54,6 +54,7 @@ class Site:
     knock: see Outside. on_shipped: called with the last entry that a node has reported as backed up. on_open: called
     when a leader proposes to open a closed ledger, with the time up to which that has everything.
     has_own_clocks: its nodes judge the backup by their own wall clocks, which may be wrong.
+    suspend: how its machines are frozen; None if only their processes are.
     """
 
     way: Way
@@ -63,6 +64,7 @@ class Site:
     on_shipped: Callable[[int], None] = lambda _index: None
     on_open: Callable[[int], None] = lambda _time: None
     has_own_clocks: bool = False
+    suspend: Suspend | None = None
 
     @property
     def is_used(self) -> bool:
@@ -97,7 +99,9 @@ class Vault:
 
     def site(self) -> Site:
         """That of the first cluster."""
-        return Site(self.way, self.config if self.is_used else None, on_shipped=self._shipped)
+        return Site(
+            self.way, self.config if self.is_used else None, on_shipped=self._shipped, suspend=self.story.suspend
+        )
 
     def new_way(self) -> Way:
         """Another cluster's, with weather of its own."""

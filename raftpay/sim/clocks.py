@@ -63,12 +63,13 @@ def set_wrong(
     return set_right
 
 
-def check(trace: Trace, member: Clocked, payload: bytes, now_ns: int) -> None:
+def check(trace: Trace, member: Clocked, payload: bytes, now_ns: int, *, suspended_s: float) -> None:
     """A proposed command has a time close to the true one, whatever its leader's clock shows.
 
-    So a hold, which starts and ends at such times, ends too early by clock_error_max_s at most.
+    So a hold, which starts and ends at such times, ends too early by clock_error_max_s at most. A leader that has
+    been suspended may be late by that time, until its followers have reported their clocks again.
     """
     ahead_s = (_time_of.decode(memoryview(payload)[1:])[0] - now_ns) / 1e9
     reach_s = member.clock_error_max_s / 2 + RIGHT_S + DRIFT_S
-    if not -reach_s - LATE_S <= ahead_s <= reach_s:
+    if not -reach_s - LATE_S - suspended_s <= ahead_s <= reach_s:
         raise trace.violated("time is the cluster's", f"{member.name} gives a command a time {ahead_s:.1f} s ahead")

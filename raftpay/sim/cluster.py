@@ -1,6 +1,7 @@
 """One cluster of a run: its nodes, who restarts them, and whether all is well again. Called by run.py."""
 
 import random
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -12,6 +13,7 @@ from raftpay.sim.churn import Churn
 from raftpay.sim.faults import Faults
 from raftpay.sim.node import SimNode, World, leader_of
 from raftpay.sim.spares import check_change
+from raftpay.sim.story import Suspend
 
 FOUND_AGAIN_S: Final = 0.005
 
@@ -21,6 +23,7 @@ class SimCluster:
 
     def __init__(self, world: World, rng: random.Random, *, later: str = "") -> None:
         self.world = world
+        self._suspend_endings: list[Callable[[], None]] = []
         self.members = [SimNode(world, name, rng.getrandbits(64)) for name in world.names]
         if later:
             self.members.append(SimNode(world, later, rng.getrandbits(64), is_absent=True))
@@ -57,7 +60,15 @@ class SimCluster:
             member.is_off = True
             member.end(why="its site is down", is_power_lost=member.is_sound)
 
+    def suspend(self, kind: Suspend) -> None:
+        """Freeze the machines of all running nodes until `switch_on`."""
+        self.world.invariants.trace.note("the site is suspended", kind.name)
+        loops = [member.life.loop for member in self.members if member.life is not None]
+        self._suspend_endings += [loop.suspend(stops_boot_clock=kind is Suspend.VM_PAUSE) for loop in loops]
+
     def switch_on(self) -> None:
+        while self._suspend_endings:
+            self._suspend_endings.pop()()
         for member in self.members:
             member.is_off = False
             self._start(member.name)

@@ -17,6 +17,7 @@ from raftpay.sim.loop import Schedule
 from raftpay.sim.network import DELAYS_S, Network
 from raftpay.sim.node import SYNC_S, SimNode, leader_of
 from raftpay.sim.plan import AT_THE_END_S, Fault
+from raftpay.sim.story import Suspend
 from raftpay.sim.trace import Trace
 from raftpay.sim.watched import ACTS, FETCH, FETCHED, PROPOSE
 from raftpay.storage.sim_disk import PLENTY_BYTES
@@ -225,6 +226,8 @@ class Faults:
             return self._miss()
         if life.is_open and rng.random() < ANNOUNCED_PAUSES:
             life.loop.deliver(partial(life.contacts.announce_work, life.raft))
+        if (kind := member.world.site.suspend) is not None:
+            return life.loop.suspend(stops_boot_clock=kind is Suspend.VM_PAUSE)
         life.loop.pause()
         return life.loop.resume
 
@@ -511,6 +514,9 @@ class Faults:
         return None if is_altered else self._miss()
 
     def _clock(self, _fault: Fault, member: SimNode, rng: random.Random) -> Callable[[], None] | None:
+        if member.world.site.suspend is Suspend.VM_PAUSE:
+            # A wall clock that is set back would hide such a pause, which the guarantees exclude.
+            return self._miss()
         return clocks.set_wrong(self._members, member, rng, lambda: self._schedule.now_s) or self._miss()
 
     def _transfer(self, _fault: Fault, member: SimNode, _rng: random.Random) -> Callable[[], None] | None:

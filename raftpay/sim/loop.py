@@ -128,6 +128,11 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         # Number of the clock reading after which the node stalls, and for how long.
         self.stalls: tuple[int, float] | None = None
         self._tasks: list[asyncio.Task[Any]] = []
+        # The seconds that the monotonic clock has missed in suspends, and the part that the boot clock missed.
+        self.suspended_s = self._boot_missed_s = 0.0
+        # Suspends may overlap. Timers that come due meanwhile are scheduled again when the last one ends.
+        self._suspend_count, self._suspended_at_s = 0, 0.0
+        self._held_timers: list[tuple[SimHandle, float]] = []
         self.is_paused = False
         self.is_dead = False
         self.is_cut = False
@@ -173,8 +178,34 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
         self.is_paused = True
 
     def resume(self) -> None:
-        self.is_paused = False
+        self.is_paused = self._suspend_count > 0
         self._arm()
+
+    def suspend(self, *, stops_boot_clock: bool) -> Callable[[], None]:
+        """Pause the process, and stop its monotonic clock and its timers. Returns the function that ends this."""
+        if not self._suspend_count:
+            self._suspended_at_s = max(self._schedule.now_s, self._busy_until_s)
+        self._suspend_count += 1
+        self.pause()
+
+        def end() -> None:
+            self._suspend_count -= 1
+            if self._suspend_count:
+                return
+            missed_s = max(0.0, self._schedule.now_s - self._suspended_at_s)
+            self.offset_s -= missed_s * self.rate
+            self.suspended_s += missed_s
+            self._boot_missed_s += missed_s if stops_boot_clock else 0.0
+            for handle, when in self._held_timers:
+                self._set_timer(handle, when)
+            self._held_timers.clear()
+            self.resume()
+
+        return end
+
+    def boot_clock_ns(self) -> int:
+        """Read this machine's CLOCK_BOOTTIME."""
+        return int((self.time() + (self.suspended_s - self._boot_missed_s) * self.rate) * 1e9)
 
     def die(self) -> None:
         self.is_dead = True
@@ -232,16 +263,25 @@ class NodeLoop(asyncio.AbstractEventLoop):  # the part of it that RaftNode and G
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> SimHandle:  # type: ignore[override]  # fewer type variables
         handle = SimHandle(callback, args)
-        self._schedule.at((when - self.offset_s) / self.rate, self._due, handle)
+        self._set_timer(handle, when)
         return handle
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> SimHandle:  # type: ignore[override]  # fewer type variables
         handle = SimHandle(callback, args)
-        self._schedule.at((self.time() + delay - self.offset_s) / self.rate, self._due, handle)
+        self._set_timer(handle, self.time() + delay)
         return handle
 
-    def _due(self, handle: SimHandle) -> None:
-        if handle.callback is not None:
+    def _set_timer(self, handle: SimHandle, when: float) -> None:
+        self._schedule.at((when - self.offset_s) / self.rate, self._due, handle, when)
+
+    def _due(self, handle: SimHandle, when: float) -> None:
+        if handle.callback is None:
+            return
+        if self._suspend_count:
+            self._held_timers.append((handle, when))
+        elif self.suspended_s and (when - self.offset_s) / self.rate > self._schedule.now_s:
+            self._set_timer(handle, when)
+        else:
             self.deliver(handle.run)
 
     def create_future(self) -> "asyncio.Future[Any]":

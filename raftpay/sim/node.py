@@ -12,6 +12,7 @@ from typing import Final
 
 from raftpay.archive.parquet.plain_store import PlainStore
 from raftpay.errors import CorruptionError, DiskFullError, StorageError, WrongBooksError
+from raftpay.lease_clock import LeaseClock
 from raftpay.node.node import Node, NodeParts
 from raftpay.raft.messages import AppendEntries, AppendReply, FileFetch, Heartbeat, HeartbeatReply, Message, Ping, Pong
 from raftpay.raft.node import RaftParts
@@ -241,7 +242,7 @@ class SimNode:
         after, command = advance(epoch, payload)
         # What closed books follow has times of its own.
         if epoch.is_open and command is not None:
-            clocks.check(self.world.invariants.trace, self, command, self._true_ns())
+            clocks.check(self.world.invariants.trace, self, command, self._true_ns(), suspended_s=life.loop.suspended_s)
         elif after.is_open and not epoch.is_open:
             self.world.site.on_open(life.replica.ledger.time)
 
@@ -254,6 +255,7 @@ class SimNode:
 
         config = cluster_config([*world.names, self.name], world.settings.commit, site.backup, site.standby)
         outside = site.way.outside(self._host(life), self.name, site.knock)
+        outside = replace(outside, lease_clock=partial(LeaseClock, life.loop.boot_clock_ns, self._wall_clock_ns))
         if site.has_own_clocks:
             outside = replace(outside, clock_ns=lambda: max(0, site.way.clock_ns() + self.wall_offset_ns))
         watch = partial(watched, world.history, state=state, is_altered=lambda: self.altered_row is not None)

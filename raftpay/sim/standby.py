@@ -170,7 +170,13 @@ class Standby:
             return None
         if self._is_wrong:
             ledger._books.accounts.limits[0] += 1
-        site = Site(way, standby=FOLLOWS, on_open=self._opening, has_own_clocks=self._story.is_armed)
+        site = Site(
+            way,
+            standby=FOLLOWS,
+            on_open=self._opening,
+            has_own_clocks=self._story.is_armed,
+            suspend=self._story.suspend,
+        )
         if self.is_restored:
             site = Site(way, self._vault.config, knock=self._knock, on_open=self._opening)
         cluster = restored_cluster(self._first.world, books, self.names, site, self._rng)
@@ -251,6 +257,8 @@ class Standby:
             self._vault.way.cuts[EVERYONE] = story.cut
             if story.is_stopped:
                 self._first.switch_off()
+            elif story.suspend is not None:
+                self._first.suspend(story.suspend)
         self._schedule.after(story.noticed_s if story.accepts_loss else 0.0, self._act)
 
     def _act(self) -> None:

@@ -41,6 +41,14 @@ class Lull(Enum):
 
     OUTAGE = "the target fails both clusters"
     PAUSE = "the first cluster is stopped for maintenance"
+    FULL = "the target has room for small objects only"
+
+
+class Suspend(Enum):
+    """A way to freeze a machine that stops its monotonic clock."""
+
+    SLEEP = "the boot clock and the wall clock keep counting"
+    VM_PAUSE = "only the wall clock shows afterwards how long it took"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,6 +61,7 @@ class Story:
     is_stopped: before a promotion or restore the first cluster is stopped, and later comes back. Otherwise it runs on,
         cut off, which is safe only with a lease. noticed_s: until the operator acts on that.
     is_wrong: the standby begins with a wrong ledger. is_armed: it promotes itself. lull: comes before that.
+    suspend: every pause of a node is of this kind. A first cluster that is cut off but not stopped is suspended too.
     """
 
     ending: Ending = Ending.KEPT
@@ -69,6 +78,7 @@ class Story:
     is_wrong: bool = False
     is_armed: bool = False
     lull: Lull | None = None
+    suspend: Suspend | None = None
 
     @property
     def has_standby(self) -> bool:
@@ -103,5 +113,6 @@ def draw(seed: int) -> Story | None:
         noticed_s=rng.choice([1.0, 1.0, 2 * LEASE_S]) * rng.random(),
         is_wrong=rng.random() < 0.15 and ending is not Ending.RESTORE,
         is_armed=rng.random() < 0.6 and ending is Ending.PROMOTION and lease_s is not None,
-        lull=rng.choice([None, None, None, *Lull]),
+        lull=rng.choice([None, None, Lull.FULL, Lull.OUTAGE, Lull.PAUSE]),
+        suspend=rng.choice([None, None, None, *Suspend]),
     )

@@ -29,6 +29,8 @@ LATE_S: Final = 3.0
 FLAKY_SHARE: Final = 0.2
 # Far fewer than S3's thousand, so that listings have several pages.
 PAGE_KEYS: Final = 16
+# The largest object that a full target takes. The records of a promotion fit, and a block with a few payments does not.
+ROOM_BYTES: Final = 300
 EVERYONE: Final = "all nodes"
 
 # The objects of each bucket, by URL and name.
@@ -49,6 +51,7 @@ class Weather(Enum):
     CONFLICTS = "409 to writes, and stores nothing"
     STORED_BUT_500 = "500 to writes that it has stored; the library's retry then gets 412"
     FLAKY = "well, but now and then in any of these ways"
+    FULL = "507 to writes of large objects, and well otherwise"
 
 
 # Those in which no request succeeds, with the status and code of each reply.
@@ -73,7 +76,8 @@ class Way:
 
     def __init__(self, schedule: Schedule, rng: random.Random, buckets: Buckets, *, fair: int = 0) -> None:
         self.schedule, self.rng, self.buckets = schedule, rng, buckets
-        self._weathers = [Weather.WELL] * fair + [*Weather]
+        # A target stays full for longer than weather lasts, so that comes only as a cut.
+        self._weathers = [Weather.WELL] * fair + [weather for weather in Weather if weather is not Weather.FULL]
         self._weather, self._until_s = Weather.WELL, 0.0
         self.is_sound = not fair
         self.cuts: dict[str, Weather] = {}
@@ -119,6 +123,8 @@ class SimRequests:
         _check(weather)
         if weather is Weather.CONFLICTS:
             raise ReplyError(HTTPStatus.CONFLICT, "ConditionalRequestConflict")
+        if weather is Weather.FULL and len(data) > ROOM_BYTES:
+            raise ReplyError(HTTPStatus.INSUFFICIENT_STORAGE, "StorageFull")
         is_new = name not in self._objects
         self._objects.setdefault(name, data)
         if weather is Weather.STORED_BUT_500 and way.rng.random() < 0.5:

@@ -1,9 +1,9 @@
 """An armed standby in the simulator: its operator arms it, and then only watches. Called by standby.py.
 
-A lull may come before the disaster: the first cluster is silent, but the target is away or a pause is in force. New
-faults strike the standby once it has decided, and the first cluster may come back just then. Besides all that must hold
-of any promotion,
-1. it decides only a whole silence after it was armed, and after a lull;
+A lull may come before the disaster: the first cluster is silent, but the target is away or full, or a pause is in
+force. New faults strike the standby once it has decided, and the first cluster may come back just then. Besides all
+that must hold of any promotion,
+1. it decides only a whole silence after it was armed, and after a lull; or AFTER_FULL_S after the target was full;
 2. it does take over, unless it says what holds it back. Then the operator promotes it.
 """
 
@@ -26,9 +26,11 @@ from raftpay.sim.history import CLOCK_RATE_ERROR_MAX
 from raftpay.sim.node import leader_of
 from raftpay.sim.settings import CLUSTER
 from raftpay.sim.story import Lull
-from raftpay.sim.target import EVERYONE, Way
+from raftpay.sim.target import EVERYONE, Way, Weather
 
 LULL_S: Final = SILENCE_S_MIN + 6.0
+# A standby does not notice a full target early in a silence, so less of the silence may be left once there is room.
+AFTER_FULL_S: Final = 5.0
 # The standby's weather stays as it is for so long after the disaster. It never has a whole silence of good weather.
 STORM_S: Final = (0.0, 6.0)
 # Faults go on for so long after the decision.
@@ -78,7 +80,7 @@ class Unattended:
                 self._first.switch_off()
             else:
                 for one in ways:
-                    one.cuts[EVERYONE] = self._vault.story.cut
+                    one.cuts[EVERYONE] = Weather.FULL if lull is Lull.FULL else self._vault.story.cut
             self._schedule.after(LULL_S, self._bring_back, *ways)
         self._schedule.after(struck_s, strike)
         self._schedule.after(struck_s + self._rng.uniform(*STORM_S), lambda: self._set_weather(is_sound=True))
@@ -98,7 +100,8 @@ class Unattended:
         if self.decided_s == math.inf and (evidence := self.record.read()[1].evidence):
             self._trace.note("the standby has decided", evidence)
             self.decided_s = now_s
-            if (silent_s := now_s - self._quiet_s) < SILENCE_S_MIN * (1 - CLOCK_RATE_ERROR_MAX):
+            needed_s = AFTER_FULL_S if self._vault.story.lull is Lull.FULL else SILENCE_S_MIN
+            if (silent_s := now_s - self._quiet_s) < needed_s * (1 - CLOCK_RATE_ERROR_MAX):
                 self._trace.violated("no needless promotion", f"{silent_s:.1f} s after a lull or arming: {evidence}")
             on_decided()
             if self._rng.random() < FALSE_ALARMS:

@@ -47,6 +47,8 @@ class _Mark:
 
     index: int
     time_s: float
+    # The same moment by the lease clock.
+    lease_time_s: float
     is_leader: bool
     is_current: bool
 
@@ -55,7 +57,7 @@ class Shipping:
     """One node's part in the continuous backup. Lives on the event loop.
 
     is_confirmed: the target's log has been seen to be a part of this node's. fork: why it is not, or "".
-    acknowledged_s: everything that the cluster had acknowledged by then has been seen in the target.
+    acknowledged_s: everything that the cluster had acknowledged by then (lease clock) has been seen in the target.
     _reach: up to this entry the target has been seen to have the log without a gap, or a snapshot.
     _marks: those beyond `_reach`. _complete_s: the time of the last one within it.
     _led_s: since then this node has known a leader.
@@ -132,7 +134,7 @@ class Shipping:
         return has_more and (self._target.replica.machine.epoch.heir != 0 or self._has_no_lease())
 
     def _has_no_lease(self) -> bool:
-        is_over = self._lease_s < math.inf and self._now_s() >= self.acknowledged_s + self._lease_s
+        is_over = self._lease_s < math.inf and self._target.lease_now_s() >= self.acknowledged_s + self._lease_s
         return is_over and self._raft.is_ready
 
     async def _round(self) -> None:
@@ -144,7 +146,8 @@ class Shipping:
             del self._marks[1::2]
         now_s, is_leader = self._now_s(), self._raft.is_ready
         self._led_s = math.inf if self._raft.leader is None else min(self._led_s, now_s)
-        self._marks.append(_Mark(applied, now_s, is_leader, is_leader or now_s - self._led_s > _STUCK_S))
+        is_current = is_leader or now_s - self._led_s > _STUCK_S
+        self._marks.append(_Mark(applied, now_s, self._target.lease_now_s(), is_leader, is_current))
         try:
             if self.is_confirmed or await self._try_confirm():
                 await self._do_part(applied)
@@ -189,7 +192,7 @@ class Shipping:
             mark = self._marks.pop(0)
             self._complete_s, self._has_caught_up = mark.time_s, self._has_caught_up or mark.is_current
             if mark.is_leader:
-                self.acknowledged_s = mark.time_s
+                self.acknowledged_s = mark.lease_time_s
 
     async def _try_confirm(self) -> bool:
         """Compare the end of the target's log with this node's. False if it has yet to catch up with that.

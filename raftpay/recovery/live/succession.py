@@ -10,6 +10,7 @@
    two never acknowledge at the same time, and the successor lacks the payments of one lease at most.
 5. A member whose file has no [backup] has no fence, and leads as soon as the others lose the target. They write
    `lease-0` for it, which keeps a standby from promoting itself.
+6. The age of a look is measured by the lease clock, so a lease also runs out while the machine is suspended.
 """
 
 import asyncio
@@ -43,6 +44,7 @@ class Fence:
     """Lives on the event loop.
 
     _looked_s: with a lease, when the last good look began; without, when the last one ended, if any was ever good.
+        It is a time of the lease clock; the others are times of the monotonic clock.
     _looking_s: when the look began that is under way. _term, _term_s: of the last look, and of the first in that term.
     _heir: the successor, once seen. is_over: a successor has been seen, even if its name was damaged.
     """
@@ -51,7 +53,7 @@ class Fence:
         self._target, self._shipping = target, shipping
         self._raft, self._machine = target.replica.raft, target.replica.machine
         self._lease_s = target.config.lease_s
-        self._now_s = asyncio.get_running_loop().time
+        self._now_s, self._lease_now_s = asyncio.get_running_loop().time, target.lease_now_s
         self._looked_s, self._looking_s = -math.inf, math.inf
         self._term, self._term_s = 0, math.inf
         self._heir, self.is_over = 0, False
@@ -70,10 +72,15 @@ class Fence:
     def may_acknowledge(self) -> bool:
         if self.is_over or not self._shipping.is_confirmed:
             return self._machine.epoch.is_copy
-        now_s = self._now_s()
         if self._lease_s:
-            return now_s < min(self._looked_s, self._shipping.acknowledged_s) + self._lease_s
-        return now_s < self._looked_s + _FRESH_S or (self._looked_s > -math.inf and now_s > self._looking_s + _ANSWER_S)
+            return self._lease_now_s() < self._lease_end_s(self._lease_s)
+        return self._is_look_recent() or (self._looked_s > -math.inf and self._now_s() > self._looking_s + _ANSWER_S)
+
+    def _lease_end_s(self, lease_s: float) -> float:
+        return min(self._looked_s, self._shipping.acknowledged_s) + lease_s
+
+    def _is_look_recent(self) -> bool:
+        return self._lease_now_s() < self._looked_s + (self._lease_s or _FRESH_S)
 
     @property
     def has_looked(self) -> bool:
@@ -119,7 +126,9 @@ class Fence:
         return self._target.is_used and self._machine.epoch.is_open and (self._leads() or not self.has_looked)
 
     def _is_awaited(self) -> bool:
-        return self._is_due() and self._term != self._raft.term
+        # After a suspend or a step of the wall clock, payments should not wait for the rest of the interval.
+        is_overdue = not (self.is_over or self._lane.problem or self._is_look_recent())
+        return self._is_due() and (self._term != self._raft.term or is_overdue)
 
     async def _round(self, end: Callable[[int], None]) -> None:
         if self._is_due():
@@ -144,17 +153,17 @@ class Fence:
             succession = self._target.succession()
             return succession.watch(self._lease_s or 0.0) if needs_proof else succession.heir()
 
-        self._looking_s = started_s
+        self._looking_s, lease_start_s = started_s, self._lease_now_s()
         try:
             self._heir = await self._lane.run(look)
         except StorageError as error:
             self.is_over = self.is_over or isinstance(error, CorruptionError)
             if not self._lease_s and self._looked_s > -math.inf:
-                self._looked_s = self._now_s()
+                self._looked_s = self._lease_now_s()
             raise
         finally:
             self._looking_s = math.inf
-        self._looked_s, self.is_over = started_s if self._lease_s else self._now_s(), self._heir != 0
+        self._looked_s, self.is_over = lease_start_s if self._lease_s else self._lease_now_s(), self._heir != 0
         if self._heir:
             log_line(logger, logging.WARNING, "another cluster has taken over", founding=f"{self._heir:x}")
 

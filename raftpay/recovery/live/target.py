@@ -24,10 +24,14 @@ READ_BYTES_MAX: Final = 1 << 20
 
 
 class Target:
-    """Only `is_used` and `put` are for the event loop. The others wait for the store, and raise like `open_backups`."""
+    """Only `is_used`, `put` and `lease_now_s` are for the event loop.
+
+    The other methods wait for the store, and raise like `open_backups`.
+    """
 
     def __init__(self, replica: Replica, cluster_id: str, config: BackupConfig, outside: Outside) -> None:
         self.replica, self.cluster_id, self.config, self.outside = replica, cluster_id, config, outside
+        self.lease_now_s = outside.lease_clock().now_s
         self._backups: Backups | None = None
         self._may_write = False
         self._identity, self._noting = "", threading.Lock()

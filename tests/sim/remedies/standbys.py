@@ -17,7 +17,7 @@ from tests.sim.remedies.mutations import Around, Instead, ReadAs, Returns, Skipp
 from tests.sim.remedies.removal import Removal
 
 _TWO: Final = "never two ledgers that acknowledge"
-_LEASE_NEEDS_NO_BACKUP: Final = ReadAs(Shipping, "acknowledged_s", lambda _shipping: inf, within=Fence.may_acknowledge)
+_LEASE_NEEDS_NO_BACKUP: Final = ReadAs(Shipping, "acknowledged_s", lambda _shipping: inf, within=Fence._lease_end_s)
 
 
 def prove_first_look_only(
@@ -104,7 +104,7 @@ REMOVALS: Final = (
         "a cluster without a lease that comes back acknowledges before it has seen the target",
         (
             ReadAs(Shipping, "is_confirmed", lambda _shipping: True, within=Fence.may_acknowledge),
-            ReadAs(Fence, "_looked_s", fresh_without_lease, within=Fence.may_acknowledge),
+            ReadAs(Fence, "_looked_s", fresh_without_lease, within=Fence._is_look_recent),
         ),
         faults=("none",),
         story=Story(ending=Ending.PROMOTION, is_stopped=True),
