@@ -1,7 +1,9 @@
 """An armed standby promotes itself, and each of its conditions alone holds it back."""
 
+import asyncio
 from contextlib import closing, contextmanager
 from dataclasses import replace
+from hashlib import sha256
 
 import pytest
 from msgspec import structs
@@ -15,7 +17,7 @@ from raftpay.recovery.backups import Backups
 from raftpay.recovery.keys import Keys
 from raftpay.recovery.live.following import Following
 from raftpay.recovery.live.promoting import Promoting
-from raftpay.recovery.live.stretch import Stretch, overlap_s
+from raftpay.recovery.live.stretch import Stretch
 from raftpay.recovery.trust import Trust
 from raftpay.replica.automatic import pause_of, steps_of
 from raftpay.sim.backups import TARGET
@@ -152,6 +154,7 @@ def never(check):
     return Returns(check, "")
 
 
+NO_LARGE_PROBE = Skipped(Promoting._check_room)
 # What happens, what the standby then says, and the condition taken out. The first cluster is lost, unless ALIVE has it.
 CONDITIONS = {
     "armed, and only once": (lambda s: s.change(standby=1), None, Returns(Promoting._is_named, True)),
@@ -161,9 +164,10 @@ CONDITIONS = {
     "the target shows a lease": (lambda s: s.store.remove(f"{s.lease}2"), "lease_s", never(Promoting._no_lease)),
     "two leases": (lambda s: s.store.put_new(f"{s.lease}9", b""), "", Returns(Promoting._silence_s, SILENCE_S)),
     "the silence": (lambda s: s.change(silence_s=SILENCE_S_MIN), "", Returns(Promoting._silence_s, SILENCE_S)),
-    "no new entry": (paying, "", Skipped(Stretch.end, within=Following._note_silence)),
+    "no new entry": (paying, "", Skipped(Stretch.end, within=(Following._note_silence, Promoting._round))),
     "an account": (lambda _: None, "without accounts", never(Promoting._no_account)),
     "writes work": (lambda s: s.cuts.update({EVERYONE: Weather.CONFLICTS}), "cannot use", Skipped(Promoting._write)),
+    "room for a block": (lambda s: s.cuts.update({EVERYONE: Weather.FULL}), "free some space", NO_LARGE_PROBE),
     "no outage": (outage, "", Skipped(Stretch.end, within=(Following._note_silence, Promoting._round))),
     "a whole silence after arming": (armed_again, "", Skipped(Stretch.end, within=Promoting._round)),
     "no gap": (
@@ -267,16 +271,81 @@ def test_a_wrong_clock_does_not_end_a_pause():
         assert not sites.until(sites.has_decided, LONG_S)
 
 
-def test_a_check_that_hangs_breaks_the_stretch():
-    stretch = Stretch()
-    for second in range(10):
-        stretch.extend(began_s=second, now_s=second)
-    assert (overlap_s(9, stretch), overlap_s(70, stretch)) == (9, 0)
+def fill_target(sites):
+    """Leave the running first cluster with an acknowledged write that does not fit into the target."""
+    sites.cuts[EVERYONE] = sites.run.vault.way.cuts[EVERYONE] = Weather.FULL
+    sites.ask(lambda client: client.create_accounts([Account(sha256(bytes(n)).hexdigest(), "EUR") for n in range(40)]))
+    assert any("507" in member.life.node.shipping.problem for member in sites.run.members)
 
-    stretch.extend(began_s=10, now_s=70)
-    stretch.extend(began_s=71, now_s=71)
 
-    assert overlap_s(71, stretch) == 0
+def test_a_target_that_is_full_for_a_log_block_holds_the_standby_back_until_the_log_goes_on():
+    with two_sites() as sites:
+        fill_target(sites)
+        assert sites.until(lambda: "free some space" in sites.status().following.arming.held_back, LONG_S)
+        assert not sites.until(lambda: "free some space" not in sites.status().following.arming.held_back, LONG_S)
+
+        sites.cuts.clear()
+        sites.run.vault.way.cuts.clear()
+
+        assert sites.until(lambda: not sites.status().following.arming.held_back)
+        assert sites.until(lambda: sites.leader.life.replica.ledger.account_count > 40, 2.0)
+        assert not sites.has_decided()
+
+
+def test_without_the_large_probe_a_full_target_loses_acknowledged_writes():
+    with taken_out([NO_LARGE_PROBE]), two_sites() as sites:
+        fill_target(sites)
+
+        assert sites.until(sites.is_open)
+        assert sites.leader.life.replica.ledger.account_count < 40
+
+
+def test_a_whole_silence_follows_once_a_full_target_has_room():
+    with two_sites() as sites:
+        sites.lose()
+        sites.cuts[EVERYONE] = Weather.FULL
+        assert sites.until(lambda: sites.status().following.arming.held_back)
+        sites.wait(SILENCE_S - 1.0)
+
+        sites.cuts.clear()
+
+        assert not sites.until(sites.has_decided, SILENCE_S)
+        assert sites.until(sites.has_decided)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("step_s", [0.8, 2.5])
+def test_a_slow_target_does_not_hold_the_standby_back(step_s, monkeypatch):
+    monkeypatch.setattr("raftpay.sim.target.SLOW_S", (step_s, step_s))
+    with two_sites() as sites:
+        sites.lose()
+        sites.cuts[EVERYONE] = Weather.SLOW
+
+        assert sites.until(sites.has_decided, 90.0)
+
+
+def test_a_target_that_keeps_failing_is_reported_also_between_the_failures():
+    with two_sites() as sites:
+        sites.lose()
+        for _ in range(4):
+            outage(sites)
+        sites.wait(1.5)
+
+        assert "slow or failing" in sites.status().following.arming.held_back
+
+
+def test_the_standby_writes_few_probes_while_log_entries_arrive():
+    async def write(client):
+        for number in range(40):
+            await client.create_accounts([Account(f"b{number}", "EUR")])
+            await asyncio.sleep(0.3)
+
+    with two_sites() as sites:
+        sites.ask(write)
+        (changes := sites.standby.world.site.way.changes).clear()
+        sites.wait(LONG_S)
+
+        assert len(set(changes)) <= 2
 
 
 def test_ordinary_seeds_have_armed_standbys():

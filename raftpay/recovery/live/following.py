@@ -75,7 +75,7 @@ class Following:
         self._lane = Lane(replica, outside.threads)
         self._surveying = Lane(replica, outside.threads)
         self._has_stopped = self._is_orphaned = self._has_other_cas = False
-        self._round_s, self.silence = self._now_s(), Stretch()
+        self._round_s, self.silence = self._now_s(), Stretch(self._now_s, outside.lease_clock().now_s)
 
     def start(self) -> None:
         self._lane.begin(self._run())
@@ -156,7 +156,8 @@ class Following:
             raise NotCommitted(objection)
         if self._claimed_s is None:
             self._claimed_s = self._now_s()
-        # Event loops read the clock once a turn, so a lease may end a moment late.
+        # This wait must never be short, so it uses the monotonic clock and not the lease clock. Event loops read that
+        # once a turn, so it may seem to begin a moment early.
         if accepts_loss and self._complete_s > self._claimed_s + lease_s + _CLOSING_S_MAX:
             return
         why = self._problem or "its last entries have not arrived yet"
@@ -213,7 +214,7 @@ class Following:
         if not is_complete or index != self._replica.machine.epoch.index:
             self.silence.end()
         if is_complete:
-            self.silence.extend(began_s=self._round_s, now_s=self._now_s())
+            self.silence.extend(began_s=self._round_s)
 
     def _is_awaited(self) -> bool:
         is_new = not self._complete_s and self._replica.raft.is_ready

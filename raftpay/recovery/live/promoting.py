@@ -4,7 +4,9 @@
    no new entry. The age of the last block is no evidence: after an outage of the target, a healthy cluster's is old;
 3. the other cluster would have logged something, which it does once it has an account;
 4. this standby has no problem, clients could use it, and all its voters are up;
-5. no pause has been in force meanwhile.
+5. no pause has been in force meanwhile;
+6. the target has taken an object as large as the largest log block, well before the end of the silence and again at its
+   end. A nearly full target takes small objects, while a healthy cluster keeps retrying a block that does not fit.
 
 The rest is a promotion like an operator's (following.py), which any later leader finishes. An arming names the
 standby's founding, and that takes over only once.
@@ -12,6 +14,8 @@ standby's founding, and that takes over only once.
 
 import asyncio
 import logging
+import math
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -19,6 +23,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftpay.config import MIB
 from raftpay.errors import ClockError, CorruptionError, NotCommitted, OutcomeUnknown, Rejected, StorageError
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
@@ -28,7 +33,8 @@ from raftpay.recovery.arming import Arming, ArmingRecord
 from raftpay.recovery.heirs import Succession
 from raftpay.recovery.live.following import Following
 from raftpay.recovery.live.lanes import Lane, rest
-from raftpay.recovery.live.stretch import GAP_S_MAX, Stretch, overlap_s
+from raftpay.recovery.live.stretch import Stretch
+from raftpay.recovery.live.target import READ_BYTES_MAX
 from raftpay.recovery.outside import Outside
 from raftpay.recovery.stores.store import part_name
 from raftpay.replica.automatic import pause_of
@@ -41,13 +47,21 @@ _INTERVAL_S: Final = 1.0
 _UNARMED_INTERVAL_S: Final = 10.0
 _DECIDED_INTERVAL_S: Final = 0.25
 _LEASES: Final = 2
+_SMALL_PROBE_BYTES: Final = 32
+# While log entries arrive, a probe only shows that this standby may write. In a versioned bucket each leaves a marker.
+_BUSY_PROBE_INTERVAL_S: Final = 60.0
+# The first large probe comes after this share of the silence. Even of the shortest silence, that is more than the ten
+# seconds between the entries of an idle cluster.
+_LARGE_PROBE_SHARE: Final = 0.6
+# A standby that has not decided after so many silences reports that it is held back, even between two failures.
+_OVERDUE_SILENCES: Final = 3
 
 
 class Promoting:
     """Lives on the event loop.
 
     _number, _arming, _leases_s: as last read, which was in _term.
-    _writing: the target has taken writes, and has had this record and no pause.
+    _writing: the target has taken writes, and has had this record, no new entry and no pause.
     _waits_for: why a promotion that is decided has not ended.
     """
 
@@ -56,7 +70,12 @@ class Promoting:
         self._following, self._clock_ns = following, outside.clock_ns
         self._now_s = asyncio.get_running_loop().time
         self._number, self._arming, self._leases_s, self._term = 0, Arming(), list[float](), 0
-        self._writing, self._waits_for = Stretch(), ""
+        self._writing, self._waits_for = Stretch(self._now_s, outside.lease_clock().now_s), ""
+        # The other cluster's last entry at the previous round, and when the count would have begun with a sound target.
+        self._index, self._silent_since_s = 0, math.inf
+        self._probed_s = -math.inf
+        # Whether a large probe has succeeded during this silence, and why the last one failed if it did.
+        self._had_room, self._room_problem = False, ""
         self._lane = Lane(replica, outside.threads)
 
     def start(self, open_ledger: Callable[[str, bool], None]) -> None:
@@ -163,15 +182,21 @@ class Promoting:
 
     def _blindness(self) -> str:
         """Why the silence does not count, for the status."""
-        is_late = 0 < self._now_s() - self._writing.until_s - GAP_S_MAX < float("inf")
-        why = self._lane.problem or ("it is too slow, or does not answer" if is_late else "")
-        return why and f"it cannot use the backup target: {why}"
+        is_slow = self._writing.is_too_slow or self._following.silence.is_too_slow
+        if why := self._room_problem or self._lane.problem or ("it is too slow, or does not answer" if is_slow else ""):
+            return f"it cannot use the backup target: {why}"
+        if (waited_s := self._now_s() - self._silent_since_s) > _OVERDUE_SILENCES * self._silence_s():
+            return (
+                f"no log entry has arrived for {waited_s:.0f} s, but the backup target has been slow or failing, so "
+                f"only {self._silent_s():.0f} s of that count"
+            )
+        return ""
 
     def _silence_s(self) -> float:
         return max(self._arming.silence_s, _LEASES * max(self._leases_s, default=0.0))
 
     def _silent_s(self) -> float:
-        return overlap_s(self._now_s(), self._following.silence, self._writing)
+        return min(self._following.silence.length_s, self._writing.length_s)
 
     # ---- the rounds
 
@@ -186,25 +211,67 @@ class Promoting:
     async def _round(self, open_ledger: Callable[[str, bool], None]) -> None:
         if not self._is_due():
             self._writing.end()
+            self._silent_since_s = math.inf
             return
         began_s, self._term = self._now_s(), self._raft.term
         try:
             number, self._arming, self._leases_s = await self._lane.run(self._read)
-            arming = self._arming
+            arming, index = self._arming, self._replica.machine.epoch.index
             is_counting = self._is_named(arming) and not arming.evidence and not self._pause()
-            if not is_counting or number != self._number:
+            has_new_entries = index != self._index
+            if not is_counting or number != self._number or has_new_entries:
                 self._writing.end()
-            self._number = number
+                self._silent_since_s, self._room_problem = math.inf, ""
+            self._number, self._index = number, index
             if is_counting:
-                await self._lane.run(self._write)
-                self._writing.extend(began_s=began_s, now_s=self._now_s())
+                self._silent_since_s = min(self._silent_since_s, began_s)
+                if not has_new_entries or began_s >= self._probed_s + _BUSY_PROBE_INTERVAL_S:
+                    await self._lane.run(partial(self._write, _SMALL_PROBE_BYTES))
+                    self._probed_s = began_s
+                self._writing.extend(began_s=began_s)
+            is_proven = is_counting and await self._confirm_silence()
         except StorageError:
             self._writing.end()
+            self._probed_s = -math.inf
             raise
-        if is_counting and self._is_due() and self._silent_s() >= self._silence_s() and not self._obstacle():
+        if is_proven:
             await self._decide(number, arming)
         if self._is_named(self._arming) and self._arming.evidence:
             await self._finish(open_ledger)
+
+    async def _confirm_silence(self) -> bool:
+        """Write a large probe if one is due, and return whether all conditions hold. Raises StorageError."""
+        if self._silent_s() < _LARGE_PROBE_SHARE * self._silence_s():
+            self._had_room = False
+        elif not self._had_room:
+            await self._check_room()
+            self._had_room = True
+        elif self._may_decide():
+            await self._check_room()
+            # An entry may have arrived during the upload.
+            return self._may_decide()
+        return False
+
+    def _may_decide(self) -> bool:
+        is_silent = self._silent_s() >= self._silence_s() and self._index == self._replica.machine.epoch.index
+        return self._is_due() and is_silent and not self._obstacle()
+
+    async def _check_room(self) -> None:
+        """Raise StorageError unless the target takes an object as large as any block that continues the log."""
+        size_bytes = READ_BYTES_MAX + self._raft.options.entry_bytes_max
+        try:
+            with self._writing.paused():
+                await self._lane.run(partial(self._write, size_bytes))
+        except StorageError as error:
+            self._room_problem = (
+                f"a write of {size_bytes / MIB:.0f} MiB failed, so the first cluster may be running but unable to back "
+                f"up its log. If the target is full, free some space: {error}"
+            )
+            raise StorageError(self._room_problem) from error
+        if self._room_problem:
+            # Space may have been freed only a moment ago, so the other cluster gets a whole silence to use it.
+            self._room_problem = ""
+            self._writing.end()
 
     async def _decide(self, number: int, arming: Arming) -> None:
         """Unless somebody has changed the record since that one."""
@@ -253,10 +320,11 @@ class Promoting:
             self._following.backups.store, self._cluster_id, self._replica.machine.epoch.origin_id
         ).leases_s()
 
-    def _write(self) -> None:
+    def _write(self, size_bytes: int) -> None:
         """A target that is full or read-only silences a healthy cluster, and answers every read."""
         store, name = self._following.backups.store, part_name(self._clock_ns(), f"{self._raft.founding_id:x}")
-        store.put_new(name, b"written by an armed standby\n")
+        # Random bytes need their full size even where the target compresses or deduplicates.
+        store.put_new(name, os.urandom(size_bytes))
         # Without the right to remove it, it stays until the backup expires.
         with suppress(StorageError):
             store.remove(name)
