@@ -15,16 +15,18 @@ from rich.table import Table
 
 from raftpay.client import Client
 from raftpay.errors import ConfigError
+from raftpay.ledger import Ledger
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import SETTINGS_VERSION, TIME_MAX
 from raftpay.money.units import units_in
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import open_backups
 from raftpay.recovery.rebuilding import Rebuilt, rebuilt
-from raftpay.recovery.reconcile.comparing import Books, Fate
+from raftpay.recovery.reconcile.comparing import Fate
 from raftpay.recovery.reconcile.missing import Choices, lost_refusals
 from raftpay.recovery.reconcile.reconciling import LostFiles, Summary
 from raftpay.recovery.reconcile.reconciling import reconcile as compare
+from raftpay.recovery.reconcile.sources import Ancestry, check_old_ledger, old_ledger_in, unchecked
 from raftpay.recovery.reconcile.undoing import Undoing
 from raftpay.recovery.survivors import survey, surviving_books
 from raftpay.replica.failed_entries import events_in
@@ -36,7 +38,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.foundings import founding_number
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, moment, say, table
-from raftpay_cli.reconcile_apply import Mode, apply
+from raftpay_cli.reconcile_apply import Mode, apply, conclusion
 from raftpay_cli.settings import Settings
 from raftpay_cli.unapplied import to_index_option, unapplied_tables
 
@@ -121,15 +123,12 @@ def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields 
     with ExitStack() as opened:
         files = None if asked.file is None else opened.enter_context(LostFiles(asked.file))
         now = _running(settings, opened) if asked.new is None else _stopped(asked.new, opened)
-        read = opened.enter_context(_books(asked, now))
+        read = opened.enter_context(_books(asked, now.ancestry))
         old = read.replica.ledger
         use_units(units_in(old.settings).copy)
-        if now.cluster_id != read.cluster_id:
-            raise ConfigError(
-                f"the old ledger belongs to cluster {read.cluster_id}, the new one to {now.cluster_id}. Nothing was "
-                "compared: every payment of one would seem to be missing from the other"
-            )
-        suspicion = _suspicion(now, read, is_backup="://" in asked.olds[0])
+        is_backup = "://" in asked.olds[0]
+        suspicion = _suspicion(now, read, is_backup=is_backup)
+        gaps = [*unchecked(read, now.ancestry, is_backup=is_backup)]
         undo = partial(
             _undoing, now, asked.mistakes, asked.unaffected, is_suspect=bool(suspicion) and not asked.no_mistake
         )
@@ -142,16 +141,21 @@ def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields 
             until = TIME_MAX if read.is_of_majority else read.complete_until
             include, skip = set(asked.include), set(asked.skip)
             choices = Choices(certain_until=until, now_ns=now_ns, undoing=undo, include=include, skip=skip)
-            return apply(settings, read, now.books, choices, Mode(asked.yes, asked.dry_run, asked.keep_going))
+            return apply(
+                settings, read, now.books, choices, Mode(asked.yes, asked.dry_run, asked.keep_going), gaps=gaps
+            )
         found = compare(old, now.books, certain_until=read.complete_until, now_ns=now_ns, files=files, undoing=undoing)
-        refusals = [] if is_unnamed else [*_about_refusals(asked, read, now.books, _cluster_options(settings))]
+        if isinstance(now.books, Ledger) or now.books.status().command_version >= SETTINGS_VERSION:
+            for refusal in lost_refusals(old, read.replica.archive, now.books):
+                found.missing_refusals.add(refusal.ids[0])
+    refusals = [] if is_unnamed else [*_about_refusals(asked, found.missing_refusals.count, _cluster_options(settings))]
     code = ExitCode.OK if found.is_good else ExitCode.REFUSED
     if files is not None:
         settings.settle("The ledgers were compared, and the files are written.", code)
-    value = {**_value(found), "unapplied": msgspec.to_builtins(read.unapplied)}
-    emit(value, is_json=settings.is_json, table=lambda: [*_tables(found), *unapplied_tables(read.unapplied)])
+    value = {**_value(found), "unapplied": msgspec.to_builtins(read.unapplied), "unchecked": gaps}
+    emit(value, is_json=settings.is_json, table=lambda: [*_tables(found, gaps), *unapplied_tables(read.unapplied)])
     advice = _name_the_mistakes(suspicion, files) if is_unnamed else _advice(files, _cluster_options(settings))
-    for line in (*refusals, *(() if found.is_good else advice)):
+    for line in (*refusals, *(() if found.is_good else advice), *gaps):
         say(line)
     return code
 
@@ -189,11 +193,9 @@ class _Asked:
             raise click.UsageError("--yes, --dry-run, --keep-going, --include and --skip need --apply")
 
 
-def _about_refusals(asked: _Asked, old: Rebuilt, new: Books, options: Sequence[str]) -> Iterator[str]:
+def _about_refusals(asked: _Asked, count: int, options: Sequence[str]) -> Iterator[str]:
     """No file can bring them back."""
-    if not isinstance(new, Client) or new.status().command_version < SETTINGS_VERSION:
-        return
-    if count := sum(1 for _ in lost_refusals(old.replica.ledger, old.replica.archive, new)):
+    if count:
         yield f"Refused ids are missing ({count:,}): a repeat would be paid after all. --apply brings them back."
         named = [("--identity", asked.identity), ("--founding", asked.founding), ("--to-index", asked.to_index)]
         named += [*(("--old", one) for one in asked.olds), *(("--mistake", one) for one in asked.mistakes)]
@@ -204,11 +206,10 @@ def _about_refusals(asked: _Asked, old: Rebuilt, new: Books, options: Sequence[s
 
 
 class _Recovered(NamedTuple):
-    """The new ledger. origin_id: the founding that it came from. restored_to: see storage/restore_point.py."""
+    """The new ledger. restored_to: see storage/restore_point.py."""
 
-    books: Books
-    cluster_id: str
-    origin_id: int
+    books: Client | Ledger
+    ancestry: Ancestry
     restored_to: str
 
 
@@ -217,15 +218,15 @@ def _running(settings: Settings, opened: ExitStack) -> _Recovered:
     status = client.status()
     # A node that was rebuilt since does not know the point.
     points = (node.status.restored_to for node in settings.view(timeout_s=TIMEOUT_S).nodes if node.status is not None)
-    return _Recovered(client, status.cluster_id, status.epoch.origin_id, max([status.restored_to, *points]))
+    ancestry = Ancestry(status.cluster_id, status.founding_id, status.ancestors, status.epoch)
+    return _Recovered(client, ancestry, max([status.restored_to, *points]))
 
 
 def _stopped(path: Path, opened: ExitStack) -> _Recovered:
     found = opened.enter_context(surviving_books(survey([path]), _SIZES))
-    replica = found.replica
-    return _Recovered(
-        replica.ledger, found.cluster_id, replica.machine.epoch.origin_id, read_restore_point(replica.disk)
-    )
+    replica, epoch = found.replica, found.replica.machine.epoch
+    ancestry = Ancestry(found.cluster_id, found.founding_id, [one.origin_id for one in epoch.line[1:]], epoch)
+    return _Recovered(replica.ledger, ancestry, read_restore_point(replica.disk))
 
 
 def _suspicion(now: _Recovered, old: Rebuilt, *, is_backup: bool) -> str:
@@ -234,7 +235,7 @@ def _suspicion(now: _Recovered, old: Rebuilt, *, is_backup: bool) -> str:
         return f"This ledger was restored with {now.restored_to}"
     if is_backup:
         return "The recovery stopped before the end of this backup"
-    if now.origin_id not in (0, old.founding_id):
+    if now.ancestry.epoch.origin_id not in (0, old.founding_id):
         return "These directories are not those of the cluster that was last recovered"
     return ""
 
@@ -265,11 +266,11 @@ def _name_the_mistakes(suspicion: str, files: LostFiles | None) -> Iterator[str]
 
 
 @contextmanager
-def _books(asked: _Asked, now: _Recovered) -> Iterator[Rebuilt]:
+def _books(asked: _Asked, now: Ancestry) -> Iterator[Rebuilt]:
     """The old ones. A backup target may have the new books too."""
-    olds, founding_id = asked.olds, now.origin_id if asked.founding is None else founding_number(asked.founding)
+    olds, founding_id = asked.olds, now.epoch.origin_id if asked.founding is None else founding_number(asked.founding)
     if not any("://" in old for old in olds):
-        with surviving_books(survey([Path(old) for old in olds]), _SIZES, to_index=asked.to_index) as books:
+        with old_ledger_in([Path(old) for old in olds], now, to_index=asked.to_index, say=say) as books:
             yield books
         return
     if len(olds) > 1:
@@ -280,6 +281,7 @@ def _books(asked: _Asked, now: _Recovered) -> Iterator[Rebuilt]:
         say(f"Payments may be lost that are not listed here: {history.cut_off}")
     recipe = history.recipe(asked.to_index or history.end)
     with rebuilt(backups, recipe, None, _SIZES) as books:
+        check_old_ledger(books, now)
         entries = () if asked.to_index is None else backups.entries(history.reach(recipe.snapshot))
         yield replace(books, unapplied=tuple(events_in(entry for entry in entries if entry.index > books.index)))
 
@@ -291,22 +293,24 @@ def _value(found: Summary) -> dict[str, Any]:  # Any: what json carries
         "open_holds": asdict(found.open_holds),
         "missing_accounts": asdict(found.missing_accounts),
         "altered_accounts": asdict(found.altered_accounts),
+        "missing_refusals": asdict(found.missing_refusals),
     }
 
 
-def _tables(found: Summary) -> Iterator[Table | str]:
+def _tables(found: Summary, gaps: Sequence[str]) -> Iterator[Table | str]:
     shown = table("", "number", "amount", "first", right=["number", "amount"])
     kinds = {fate.value: tally for fate, tally in found.transfers.items()}
     kinds["holds left open"] = found.open_holds
     kinds["accounts missing"] = found.missing_accounts
     kinds["accounts altered"] = found.altered_accounts
+    kinds["refused ids missing"] = found.missing_refusals
     for kind, tally in kinds.items():
         amounts = "\n".join(show(amount, currency) for currency, amount in tally.amounts.items() if amount)
         shown.add_row(kind, f"{tally.count:,}", amounts, ", ".join(tally.first[:_NAMED]))
     yield shown
     if found.is_good:
         but = ", except the mistakes" if found.transfers[Fate.UNDONE].count else ""
-        yield f"The new ledger has everything that the old one had{but}."
+        yield conclusion(but, gaps)
 
 
 def _cluster_options(settings: Settings) -> list[str]:

@@ -13,7 +13,7 @@ from raftpay.client import Client
 from raftpay.errors import ConfigError, NotCommitted, OutcomeUnknown, Rejected
 from raftpay.recovery.rebuilding import Rebuilt
 from raftpay.recovery.reconcile.missing import REDATED, Choices, Item, all_missing
-from raftpay.recovery.reconcile.replaying import Plan, bring_back, kept_in, read_from, summed_up
+from raftpay.recovery.reconcile.replaying import Plan, bring_back, dropped_since, kept_in, read_from, summed_up
 from raftpay_cli.amounts import show
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.output import emit, is_wanted, say, table
@@ -33,15 +33,32 @@ class Mode(NamedTuple):
     keep_going: bool
 
 
-def apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, mode: Mode) -> int:
+def apply(
+    settings: Settings, old: Rebuilt, client: Client, choices: Choices, mode: Mode, *, gaps: Sequence[str]
+) -> int:
+    """Return the exit code. `gaps` are sentences about what the old data cannot show."""
     with tempfile.TemporaryFile() as kept:
-        return _apply(settings, old, client, choices, mode, kept=kept)
+        return _apply(settings, old, client, choices, mode, gaps=gaps, kept=kept)
 
 
-def _apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, mode: Mode, *, kept: IO[bytes]) -> int:
+def conclusion(exception: str, gaps: Sequence[str]) -> str:
+    """Return the sentence that ends a comparison in which nothing is missing."""
+    if gaps:
+        return f"Nothing that was compared is missing{exception}, but more may have been lost."
+    return f"The new ledger has everything that the old one had{exception}."
+
+
+def _apply(
+    settings: Settings,
+    old: Rebuilt,
+    client: Client,
+    choices: Choices,
+    mode: Mode,
+    *,
+    gaps: Sequence[str],
+    kept: IO[bytes],
+) -> int:
     status, make = client.status(), partial(all_missing, old.replica.ledger, old.replica.archive, client, choices)
-    if old.replica.machine.epoch.is_copy and not status.epoch.is_copy:
-        raise ConfigError("--old names a test copy, whose payments were not real. Nothing was changed")
     end = client.changes_page("end").cursor if status.epoch.is_open else ""
     plan = rest = summed_up(_counted("Planned", kept_in(kept, make())), with_ids=settings.is_json)
     if unknown := set(choices.skip) - choices.matched - {"*"}:
@@ -73,11 +90,17 @@ def _apply(settings: Settings, old: Rebuilt, client: Client, choices: Choices, m
             say(f"{_AGAIN}.")
             raise
     code = ExitCode.REFUSED if rest.count or rest.left else ExitCode.OK
-    told = "Nothing was changed." if rest is plan else f"Brought back {plan.count - rest.count:,} of {plan.count:,}."
+    dropped = dropped_since(plan, rest, read_from(kept))
+    count = plan.count - rest.count - dropped.count
+    told = "Nothing was changed." if rest is plan else f"Brought back {count:,} of {plan.count:,}."
     settings.settle(told, code)
-    value = {**_value(plan, rest, refused), "unapplied": msgspec.to_builtins(old.unapplied)}
-    emit(value, is_json=settings.is_json, table=lambda: [*_listed("refused", refused), told])
-    for line in _advice(rest, refused, mode, is_admitted=bool(status.epoch.is_admitted)):
+    value = {**_value(plan, rest, dropped, refused), "unapplied": msgspec.to_builtins(old.unapplied), "unchecked": gaps}
+    lists = [*_listed("refused", refused)]
+    for title, before, after in (("stays out", plan.omitted, rest.omitted), ("left to you", plan.left, rest.left)):
+        shown = {tuple(item.ids) for item in before}
+        lists += _listed(title, [item for item in after if tuple(item.ids) not in shown])
+    emit(value, is_json=settings.is_json, table=lambda: [*lists, told])
+    for line in _advice(rest, refused, mode, gaps, is_admitted=bool(status.epoch.is_admitted)):
         say(line)
     return code
 
@@ -89,12 +112,12 @@ def _counted(verb: str, items: Iterator[Item]) -> Iterator[Item]:
             say(f"{verb} {count:,}")
 
 
-def _value(plan: Plan, rest: Plan, refused: Sequence[Item]) -> dict[str, Any]:  # Any: what json carries
-    waiting = set(rest.ids)
+def _value(plan: Plan, rest: Plan, dropped: Plan, refused: Sequence[Item]) -> dict[str, Any]:  # Any: what json carries
+    missing = {*rest.ids, *dropped.ids}
     return {
         "is_good": not (rest.count or rest.left),
         "plan": {kind.replace(" ", "_"): asdict(tally) for kind, tally in plan.kinds.items()},
-        "brought_back": [id_ for id_ in plan.ids if id_ not in waiting],
+        "brought_back": [id_ for id_ in plan.ids if id_ not in missing],
         "waiting": rest.ids,
         **{
             key: [{"id": id_, "what": _about(item), "why": item.why} for item in items for id_ in item.ids]
@@ -133,7 +156,9 @@ def _about(item: Item) -> str:
     return f"{show(first.amount, first.currency)} from {first.debit_account} to {first.credit_account}{more}"
 
 
-def _advice(rest: Plan, refused: Sequence[Item], mode: Mode, *, is_admitted: bool) -> Iterator[str]:
+def _advice(
+    rest: Plan, refused: Sequence[Item], mode: Mode, gaps: Sequence[str], *, is_admitted: bool
+) -> Iterator[str]:
     if refused:
         yield "No id was spent. Remove the cause and run this again, or leave it out with --skip ID."
         if not mode.keep_going:
@@ -144,6 +169,7 @@ def _advice(rest: Plan, refused: Sequence[Item], mode: Mode, *, is_admitted: boo
         yield f"Decide on the {len(rest.left):,} left to you, and run this again with --include ID or --skip ID."
     if not (rest.count or rest.left):
         but = f", except the {len(rest.omitted):,} that stay out" if rest.omitted else ""
-        yield f"The new ledger has everything that the old one had{but}."
-        if not is_admitted:
-            yield "When nothing else is to come back, let the gateways take writes: `raftpay admit`."
+        yield conclusion(but, gaps)
+    yield from gaps
+    if not (rest.count or rest.left or is_admitted):
+        yield "When nothing else is to come back, let the gateways take writes: `raftpay admit`."

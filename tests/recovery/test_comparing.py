@@ -96,6 +96,8 @@ def test_every_transfer_that_is_missing_or_was_made_again_is_found(seed: int) ->
     found = compare(old, new)
 
     refused = at_once(old.ledger.queries.failed_among(sorted(now.keys() - then.keys())))
+    wholes = at_once(old.ledger.queries.failed_among(sorted({one.transaction_id for one in now.values()} - {""})))
+    refused |= {id_ for id_ in now.keys() - then.keys() if now[id_].transaction_id in wholes}
     changed = [id_ for id_, record in then.items() if id_ not in now or now[id_].timestamp != record.timestamp]
     assert [finding.then.id for finding in found if finding.then is not None] == changed
     assert {finding.record.id for finding in found if finding.then is None} == refused
@@ -207,7 +209,7 @@ PAID = Transfer("paid", "ann", "ben", 7)
         ([VOID], [], [(Fate.DECIDE, "hold")]),
         ([POST], [replace(POST, id="post-2")], [(Fate.OTHERWISE, None)]),
         ([POST], [VOID], [(Fate.DECIDE, None)]),
-        ([VOID], [POST], [(Fate.NOTHING, None)]),
+        ([VOID], [POST], [(Fate.OTHERWISE, None)]),
         ([replace(HOLD, id="h2"), replace(POST, target_id="h2")], [], [(Fate.DECIDE, None)] * 2),
         ([replace(HOLD, id="h2"), replace(VOID, target_id="h2")], [], [(Fate.NOTHING, None)] * 2),
         ([PAID], [PAID], [(Fate.AGAIN, None)]),

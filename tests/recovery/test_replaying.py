@@ -163,11 +163,12 @@ def test_any_history_cut_anywhere_comes_back_however_often_that_is_interrupted(s
             ended = applied(old, new, now_ns=now_ns)
     digest = new.state_digest()
 
-    assert ended == applied(old, new, now_ns=now_ns) == ([], replaying.Plan())
+    assert ended == applied(old, new, now_ns=now_ns) == ([], replaying.Plan(omitted=ended[1].omitted))
     assert new.state_digest() == digest
     assert (accounts(new), dict(new.access), holds(new.ledger)) == (accounts(old), old.access, holds(old) | lapsed)
     voids = [one.transfer for one in events_since(old, 0) if one.kind == "hold.voided"]
     needless = {one.id for one in voids if one.target_id in lapsed and new.lookup_transfers([one.id]) == [None]}
+    assert set(named(ended[1].omitted)) == needless
     assert [*story(new.ledger, ())] == [one for one in story(old, lapsed) if getattr(one, "id", "") not in needless]
     assert at_once(new._history.refusals(ids)) == at_once(old._history.refusals(ids))
     assert reconcile(old, new, certain_until=TIME_MAX, now_ns=now_ns).is_good

@@ -19,6 +19,7 @@ from raftpay.ledger import (
     ACTS,
     QUERY_LIMIT_MAX,
     TIME_MAX,
+    AccountFlag,
     AccountRecord,
     AccountsQuery,
     Ledger,
@@ -41,16 +42,15 @@ from raftpay.payments.register import FILES, is_run, is_same_run, run_name, run_
 # Records that `raftpay pay` writes once every payment of a file is there. Restored too early, they would hide those
 # that are still missing.
 _CONCLUSIONS: Final = ("through:", "done:")
-_ENDED_SINCE: Final = (
-    "The hold that it posted has ended: pay the amount anew if it is owed and nobody has paid it since"
-)
+_ENDED_SINCE: Final = "The hold that it posted has ended: --apply can bring it back as a plain transfer"
+CAPTURED_SINCE: Final = "Its hold was captured by another request in the new ledger"
 _RETRIED_BY_PAY: Final = (
     "`raftpay pay --retry-refused` had made it: run that again with the same file, and it is paid once"
 )
 _ANOTHER_RUN: Final = (
     "Another run of its file may have its id now: run `raftpay pay` with the file again, with its original --run"
 )
-_LAPSED: Final = "Its hold has expired in the new ledger, but would be open still: place a new one if it is needed"
+_LAPSED: Final = "Its hold has ended in the new ledger, but would be open still: place a new one if it is needed"
 _IN_A_CHAIN: Final = "It is part of a linked chain, which only its sender can send again as a whole"
 _MAKER_ONLY: Final = "It is a hold that only its maker may end, so only its maker can send it again"
 _OF_A_LIMITED_MAKER: Final = "It is the hold of a limited token, which could not end it if somebody else sent it again"
@@ -66,6 +66,7 @@ _PROBED: Final = 16
 _CLOSING: Final = int(TransferFlag.CLOSING_DEBIT | TransferFlag.CLOSING_CREDIT)
 _LINKED: Final = int(TransferFlag.LINKED)
 _IMPORTED: Final = int(TransferFlag.IMPORTED)
+_HOW_OPENED: Final = int(AccountFlag.LINKED | AccountFlag.IMPORTED)
 
 Query = TypeVar("Query", TransferQuery, AccountsQuery)
 Item = TypeVar("Item")
@@ -125,7 +126,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class AccountFinding:
-    """An account that is missing now, or has another status, overdraft limit or metadata."""
+    """An account that is missing now, or has another identity, status, overdraft limit or metadata."""
 
     then: AccountRecord
     now: AccountRecord | None
@@ -141,7 +142,12 @@ def compare_accounts(old: Ledger, new: Books) -> Iterator[AccountFinding]:
 
 
 def _settings(account: AccountRecord) -> object:
-    return account.status, account.overdraft_limit, account.metadata
+    return identity_of(account), account.status, account.overdraft_limit, account.metadata
+
+
+def identity_of(account: AccountRecord) -> object:
+    """Return the fields that cannot change once the account is open."""
+    return account.currency, account.code, account.reference, account.flags & ~_HOW_OPENED
 
 
 def compare_transfers(old: Ledger, new: Books, *, certain_until: int, now_ns: int) -> Iterator[Finding]:
@@ -220,17 +226,25 @@ class Comparison:
         self._replaced = set[str]()
         self._holds: dict[str, TransferRecord] = {}
         self._changed: dict[str, int] = {}
+        # The holds of the old ledger that have a capture in the new one which the old one does not have.
+        self._captured_since = set[str]()
+        # The holds of the old ledger whose last post or void `made_since` has read.
+        self._seen_ending = set[str]()
         self._is_linked = self._has_retries = self._has_transactions = False
 
     def made_since(self, records: Sequence[TransferRecord]) -> Iterator[Finding]:
         """Must be given all transfers of the new books since they parted, before `made_before` is called."""
+        self._note_holds([record for record in records if record.flags & (POST | VOID) or record.is_successor])
         records = [record for record in records if _is_sent(record) and not record.is_successor]
         known = self._old.lookup_transfers([record.id for record in records])
         unknown = [now for now, then in zip(records, known, strict=True) if then is None]
         for now, then in zip(records, known, strict=True):
             self._note(now, then)
-        for now, was_refused in zip(unknown, self._were_refused([now.id for now in unknown]), strict=True):
-            if not was_refused:
+        # A refused transaction spends its own id, and not those of its legs.
+        ids = [*{id_: None for now in unknown for id_ in (now.id, now.transaction_id) if id_}]
+        refused = at_once(self._old.queries.failed_among(ids))
+        for now in unknown:
+            if now.id not in refused and now.transaction_id not in refused:
                 continue
             retry = next_id(now.id)
             while self._were_refused([retry]) == [True]:
@@ -240,6 +254,26 @@ class Comparison:
             else:
                 why = "The ledger refused it before: it may have been paid in another way since"
                 yield Finding(Fate.OTHERWISE, None, now, why)
+
+    def _note_holds(self, rows: Sequence[TransferRecord]) -> None:
+        """Remember what these rows of the new ledger did to holds that the old ledger knows."""
+        holds = self._old.lookup_transfers([row.hold_id for row in rows])
+        rows = [row for row, hold in zip(rows, holds, strict=True) if hold is not None]
+        for now, then in zip(rows, self._old.lookup_transfers([row.id for row in rows]), strict=True):
+            if now.is_successor:
+                self._seen_ending.discard(now.hold_id)
+            else:
+                self._seen_ending.add(now.hold_id)
+            if now.flags & POST and (then is None or not _is_same(_by_hold_id(then), now)):
+                self._captured_since.add(now.hold_id)
+
+    def _may_be_captured_since(self, hold: TransferRecord) -> bool:
+        """Whether this hold of the new ledger may have a capture that the old ledger does not have.
+
+        The new ledger is in use, so the hold can have ended after `made_since` read its rows.
+        """
+        has_just_ended = hold.pending_status in ("posted", "voided") and hold.id not in self._seen_ending
+        return hold.id in self._captured_since or (has_just_ended and hold.captured != 0)
 
     def _note(self, now: TransferRecord, then: TransferRecord | None) -> None:
         self._has_retries |= _is_retry(now)
@@ -270,7 +304,7 @@ class Comparison:
         for then in records:
             follows_link, self._is_linked = self._is_linked, bool(then.flags & _LINKED) and then.debit_account != FILES
             now = found.get(then.id) or (retried and retried.get(next_id(then.id))) or self._retried.get(then.id)
-            if now is not None and now.timestamp == then.timestamp:
+            if now is not None and _is_shared(then, now):
                 continue
             # The id of a retry does not tell its run.
             if self._replaced and (run_record(then.id) in self._replaced or _is_retry(then)):
@@ -283,7 +317,7 @@ class Comparison:
             elif now is None:
                 is_in_chain = (follows_link or self._is_linked) and not then.transaction_id
                 target = targets.get(then.target_id)
-                yield (target and self._lapse(then, target)) or self.judge(then, target, is_in_chain=is_in_chain)
+                yield (target and self._conflict(then, target)) or self.judge(then, target, is_in_chain=is_in_chain)
             else:
                 yield Finding(Fate.AGAIN if _is_same(then, now) else Fate.OTHERWISE, then, now)
 
@@ -308,13 +342,19 @@ class Comparison:
         found = self._new.lookup_transfers(asked) if asked else []
         return {id_: record for id_, record in zip(asked, found, strict=True) if record is not None}
 
-    def _lapse(self, then: TransferRecord, hold: TransferRecord) -> Finding | None:
-        """If the hold has expired for want of this transfer, and no plain one can make up for that."""
-        if not then.hold_id or self.pending_status(hold) != "expired":
+    def _conflict(self, then: TransferRecord, hold: TransferRecord) -> Finding | None:
+        """Return a finding if the hold has ended in the new ledger in a way that contradicts this lost request."""
+        status = self.pending_status(hold)
+        if not then.hold_id or status in ("", "pending"):
             return None
-        if then.flags & POST and hold.flags & _CLOSING:
+        if then.flags & VOID and self._may_be_captured_since(hold):
+            did = "adjusted" if then.flags & ADJUST else "voided"
+            why = f"It {did} the hold {hold.id}, which was captured in the new ledger: refund what was not owed"
+            return Finding(Fate.OTHERWISE, then, why=why)
+        if then.flags & POST and hold.flags & _CLOSING and status != "posted":
             return Finding(Fate.OTHERWISE, then, why="It closed an account for good, which is open now: close it again")
-        is_missed = then.flags & ADJUST and then.timeout_s and self.pending_status(self._holds[hold.id]) == "pending"
+        has_run_out = status == "posted" or (status == "expired" and then.timeout_s)
+        is_missed = then.flags & ADJUST and has_run_out and self.pending_status(self._holds[hold.id]) == "pending"
         return Finding(Fate.OTHERWISE, then, why=_LAPSED) if is_missed else None
 
     def _is_released(self, id_: str) -> bool:
@@ -330,7 +370,7 @@ class Comparison:
             return Finding(Fate.NOTHING, then, why="It held the amount and released it again")
         if flags & VOID and (target_status != "pending" if target else self._is_released(then.target_id)):
             return Finding(Fate.NOTHING, then, why="The hold that it voided does not exist now")
-        if flags & POST and target_status == "posted":
+        if flags & POST and target and target_status == "posted" and self._may_be_captured_since(target):
             return Finding(Fate.OTHERWISE, then, why="The hold was posted again, under another id")
         why = _IN_A_CHAIN if is_in_chain else self._objection(then, target_status, target_is_there=target is not None)
         hold = target if target_status == "pending" else None
@@ -346,6 +386,8 @@ class Comparison:
         """Why the missing transfer may not be owed any more, or ""."""
         if then.timestamp > self._certain_until:
             return "It may never have been committed, and its sender may have paid in another way"
+        if then.target_id in self._captured_since:
+            return f"{CAPTURED_SINCE}: check what its payer owes"
         changed_at = self._changed.get(then.target_id, 0)
         if changed_at == TIME_MAX or (then.flags & ADJUST and changed_at > then.timestamp):
             return "Its hold was adjusted or partly captured again in the new ledger: perhaps instead of it"
@@ -359,7 +401,7 @@ class Comparison:
             return "It records an admin action: repeat the action if it is still wanted"
         if _is_retry(then):
             return _RETRIED_BY_PAY
-        if target_status in _ENDED:
+        if target_status in (*_ENDED, "posted"):
             return _ENDED_SINCE
         if then.pending_status == "pending" and prefix_of(then.by, self._old.access):
             return _OF_A_LIMITED_MAKER
@@ -425,8 +467,13 @@ class _Payments:
             yield place >> 3, 1 << (place & 7)
 
 
+def _is_shared(then: TransferRecord, now: TransferRecord) -> bool:
+    """Whether both are the same row. The time alone does not prove it for an import, whose sender chooses the time."""
+    return now.timestamp == then.timestamp and (not then.flags & _IMPORTED or _is_same(then, now))
+
+
 def _is_same(then: TransferRecord, now: TransferRecord) -> bool:
-    """Also if it came back without its expired hold, or got or lost a value date (ledger/rules/replays.py)."""
+    """Also if it came back without its hold, or got or lost a value date (ledger/rules/replays.py)."""
     if then.flags & (POST | VOID) and not now.target_id:
         flags, amount = then.flags & ~(POST | VOID | KEEP_REST | ADJUST), 0 if then.flags & VOID else then.amount
         then = replace(then, flags=flags, target_id="", amount=amount, timeout_s=0, hold_total=0)

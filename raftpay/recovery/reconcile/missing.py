@@ -7,6 +7,8 @@ It is made page by page: to show it, again to send it if the ledger has changed 
 2. All else comes in its old order, by chains and transactions.
 3. What has been decided in the new ledger stands. An older freeze, limit or grant never overrides it.
 4. A transfer counts on its old day, unless that is closed now. A period is closed again only with its old figures.
+5. A capture whose hold has ended comes back as a plain transfer, unless another capture may have replaced it.
+6. A request that does not come back is listed with the reason, even if it would change nothing now.
 """
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -26,7 +28,6 @@ from raftpay.ledger import (
     QUERY_LIMIT_MAX,
     Access,
     Account,
-    AccountFlag,
     AccountRecord,
     Act,
     Change,
@@ -52,15 +53,24 @@ from raftpay.ledger.rules.batches import LINKED
 from raftpay.ledger.slices import at_once
 from raftpay.ledger.successors import next_id
 from raftpay.ledger.tables.books import IMPORTED
-from raftpay.ledger.transfers import ADJUST, FORCED, PENDING, POST, REVERSAL, VOID
+from raftpay.ledger.transfers import ADJUST, FORCED, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import SpendId, Step
 from raftpay.payments.register import FILES
-from raftpay.recovery.reconcile.comparing import Books, Comparison, Fate, Finding, as_sent, pages, shared_until
+from raftpay.recovery.reconcile.comparing import (
+    CAPTURED_SINCE,
+    Books,
+    Comparison,
+    Fate,
+    Finding,
+    as_sent,
+    identity_of,
+    pages,
+    shared_until,
+)
 from raftpay.recovery.reconcile.undoing import Undoing
 
 # So many records fit into one reply, even if all have the most metadata.
 _ASKED_MAX: Final = 400
-_HOW_OPENED: Final = int(AccountFlag.LINKED | AccountFlag.IMPORTED)
 _ACTIONS: Final = {
     "account.frozen": OperatorAction.FREEZE,
     "account.unfrozen": OperatorAction.UNFREEZE,
@@ -152,13 +162,17 @@ def all_missing(old: Ledger, archive: Archive | None, new: LiveBooks, choices: C
     yield from _Planner(old, new, choices).items()
 
 
-def lost_refusals(old: Ledger, archive: Archive | None, new: LiveBooks) -> Iterator[Item]:
+def lost_refusals(old: Ledger, archive: Archive | None, new: LiveBooks | Ledger) -> Iterator[Item]:
     """The ids that the old ledger had refused, and that are unused in the new one."""
     row = at_once(old.changes.before(max(0, shared_until(old, new) - 1))).row
     # One from before command version 4 has no result, and nobody can ask whether a ledger has it.
     refused = (pair for pair in _refused_since(old, archive, row) if pair[1].result)
     while some := dict(islice(refused, _ASKED_MAX)):
-        unknown = [id_ for id_, result in zip(some, new.lookup_refusals([*some]), strict=True) if not result]
+        ids = [*some]
+        results = (
+            at_once(new.queries.lookup_refusals(ids, None)) if isinstance(new, Ledger) else new.lookup_refusals(ids)
+        )
+        unknown = [id_ for id_, result in zip(ids, results, strict=True) if not result]
         found = zip(unknown, new.lookup_transfers(unknown), new.lookup_transactions(unknown), strict=True)
         for id_ in (id_ for id_, transfer, transaction in found if transfer is None and transaction is None):
             yield Item("refused ids", [id_], Step(SpendId(id_, some[id_].result, some[id_].place, some[id_].caller)))
@@ -194,6 +208,8 @@ class _Planner(Comparison):
         self._absent: dict[str | tuple[str, str], Verdict] = {}
         self._calendar, self._differs_from, self._expired = Calendar.of(old.settings), DAY_MAX, set[str]()
         self._today = self._calendar.day_of(choices.now_ns)
+        # The lost captures of the current page whose holds were posted or voided in the new ledger, and those holds.
+        self._ended_holds: dict[str, TransferRecord] = {}
 
     def items(self) -> Iterator[Item]:
         for records in pages(self._new.query_transfers, TransferQuery(time_from=self._since, limit=QUERY_LIMIT_MAX)):
@@ -217,6 +233,7 @@ class _Planner(Comparison):
     def _items_of(self, units: Sequence[list[Change]]) -> Iterator[Item]:
         events = [event for unit in units for event in unit]
         placed = [event.transfer for event in events if event.transfer is not None]
+        self._ended_holds.clear()
         findings = {found.record.id: found for part in _parts(placed) for found in self.made_before(part)}
         self._expired = self._last_before_expiry(placed)
         lost = (found.record for found in findings.values() if found.fate is Fate.LOST)
@@ -281,13 +298,24 @@ class _Planner(Comparison):
                 yield Item("accounts", [then.id], None, Verdict.OMITTED, _MISTAKE)
             elif now is None:
                 missing.append(then)
-            elif _identity(now) != _identity(then):
+            elif identity_of(now) != identity_of(then):
                 why = "Its id belongs to an account with another currency, code, reference or flags now"
                 item = Item("accounts", [then.id], None, Verdict.LEFT, f"{why}. If it is the same, add --include")
                 yield from [] if self._choices.is_among(self._choices.include, item.ids) else [item]
+            elif self._was_opened_otherwise(then, now):
+                why = "It was opened again with another limit or other metadata, and that stands"
+                yield Item("account changes", [then.id], None, Verdict.OMITTED, why)
         if missing:
             events = [_as_opened(one, is_last=one is missing[-1]) for one in missing]
             yield Item("accounts", [one.id for one in missing], Step(CreateAccounts(events, chain[0].by)))
+
+    def _was_opened_otherwise(self, then: AccountRecord, now: AccountRecord) -> bool:
+        """Whether its limit or metadata differs, and no later change in the new ledger explains that."""
+        differs = {
+            "limit_set": now.overdraft_limit != then.overdraft_limit,
+            "metadata_set": now.metadata != then.metadata,
+        }
+        return any(differs[kind] and f"account.{kind} {now.id}" not in self._decided for kind in differs)
 
     def _is_mistake(self, id_: str) -> bool:
         return self._undoing is not None and self._undoing.is_mistake(id_)
@@ -360,19 +388,38 @@ class _Planner(Comparison):
     # ---- transfers
 
     def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> Finding:
-        status = "" if target is None else target.pending_status
-        if then.flags & VOID and status not in ("", "pending") and not (is_in_chain or then.transaction_id):
-            return Finding(Fate.NOTHING, then)
-        if status in ("posted", "voided"):
-            return Finding(Fate.OTHERWISE, then, why=f"Its hold was {status} in the new ledger, under another id")
+        if target is None or not then.hold_id or target.pending_status in ("", "pending"):
+            return Finding(Fate.LOST, then)
+        status = target.pending_status
+        if then.flags & VOID and not (is_in_chain or then.transaction_id):
+            return Finding(
+                Fate.NOTHING, then, why=f"Its hold is {status} in the new ledger, so it would change nothing"
+            )
+        if then.flags & POST and self._would_charge_twice(then, target):
+            return Finding(Fate.OTHERWISE, then, why=f"{CAPTURED_SINCE}, and does not allow both captures")
+        if status != "expired":
+            if then.flags & VOID:
+                return Finding(Fate.OTHERWISE, then, why=f"Its hold was {status} in the new ledger, under another id")
+            self._ended_holds[then.id] = target
         return Finding(Fate.LOST, then)
+
+    def _would_charge_twice(self, capture: TransferRecord, hold: TransferRecord) -> bool:
+        """Whether the hold, which has ended in the new ledger, would get a second final capture or exceed its total."""
+        if not self._may_be_captured_since(hold):
+            return False
+        if hold.pending_status == "posted" and not capture.flags & KEEP_REST:
+            return True
+        row = self._holds[hold.id]
+        while (successor := self._old.lookup_transfers([next_id(row.id)])[0]) is not None:
+            row = successor
+        return (hold.captured or 0) + capture.amount > (row.hold_total if row.is_successor else row.amount)
 
     def _transfers(self, legs: list[Finding], whole: TransactionRecord | None, spent: set[str]) -> Iterator[Item]:
         if legs[0].record.debit_account == FILES and any(leg.fate is Fate.LOST for leg in legs):
             # `raftpay pay` ties its own records together, but reads each by itself.
             legs = [leg for leg in legs if leg.fate is Fate.LOST]
         revised = legs if self._undoing is None else self._undoing.revise_all(legs)
-        if all(leg.fate in (Fate.AGAIN, Fate.NOTHING) for leg in revised):
+        if all(leg.fate is Fate.AGAIN for leg in revised):
             return
         records = [leg.record for leg in legs]
         ids = [*([whole.id] if whole else []), *(record.id for record in records)]
@@ -389,6 +436,8 @@ class _Planner(Comparison):
         """What no --include can lift."""
         if any(leg.fate is Fate.UNDONE for leg in revised):
             return Verdict.OMITTED, _MISTAKE
+        if legs[0].fate is Fate.NOTHING:
+            return Verdict.OMITTED, legs[0].why
         for leg, later in zip(legs, revised, strict=True):
             if leg.fate is not Fate.LOST:
                 return Verdict.LEFT, leg.why or later.why or f"The new ledger has {leg.record.id} in another form"
@@ -402,20 +451,29 @@ class _Planner(Comparison):
 
     def _unless_doubtful(self, item: Item, legs: list[Finding]) -> Item:
         include = self._choices.include
-        if why := next((leg.why.rpartition(": ")[0] for leg in legs if leg.is_withheld), ""):
-            # It may be the refund of a mistake, which no prefix is to sweep in.
+        ended = (self._ended_holds[one.id] for one in item.records if one.id in self._ended_holds)
+        why = next((leg.why.rpartition(": ")[0] for leg in legs if leg.is_withheld), "")
+        if not why and any(map(self._may_be_captured_since, ended)):
+            why = f"{CAPTURED_SINCE}: perhaps instead of it"
+        if why:
+            # It may be the refund of a mistake or a second charge, which no prefix is to sweep in.
             include = [id_ for id_ in item.ids if id_ in include and not id_.endswith("*")]
         else:
-            moving = (one for one in item.records if one.debit_account != FILES and one.flags & (VOID | ADJUST) != VOID)
-            why = next(filter(None, map(self.doubt, moving)), "")
+            why = next(filter(None, map(self.doubt, filter(self._can_be_doubtful, item.records))), "")
         return (
             item.but(Verdict.LEFT, f"{why}. {_INCLUDE}")
             if why and not self._choices.is_among(include, item.ids)
             else item
         )
 
+    def _can_be_doubtful(self, record: TransferRecord) -> bool:
+        """A void is harmless, unless bringing it back would hide a capture that it should have prevented."""
+        is_void = record.flags & (VOID | ADJUST) == VOID
+        return record.target_id in self._captured_since if is_void else record.debit_account != FILES
+
     def _made_again(self, records: list[TransferRecord], whole: TransactionRecord | None) -> Step:
         events = [_as_made(one, is_linked=whole is None and one is not records[-1]) for one in records]
+        events = [_without_hold(event) if event.id in self._ended_holds else event for event in events]
         expired, by = [one.id for one in records if one.id in self._expired], records[0].by
         day = 0 if records[0].debit_account == FILES else self._calendar.day_of(records[0].timestamp)
         if whole is None:
@@ -492,10 +550,6 @@ def _is_revocation(change: _Effect) -> bool:
     return isinstance(change, Access) and not change.role
 
 
-def _identity(account: AccountRecord) -> object:
-    return account.currency, account.code, account.reference, account.flags & ~_HOW_OPENED
-
-
 def _as_opened(then: AccountRecord, *, is_last: bool) -> Account:
     flags, metadata = then.flags & ~LINKED if is_last else then.flags, then.metadata or None
     return Account(
@@ -510,6 +564,11 @@ def _as_made(then: TransferRecord, *, is_linked: bool) -> Transfer:
     amount = None if flags & VOID else event.amount
     event = replace(event, amount=amount, flags=flags, timestamp=then.timestamp if flags & IMPORTED else 0)
     return replace(event, debit_account="", credit_account="") if flags & REVERSAL else event
+
+
+def _without_hold(capture: Transfer) -> Transfer:
+    """The nodes do this themselves for an expired hold, because a hold can expire after the plan was made."""
+    return replace(capture, flags=capture.flags & ~(POST | KEEP_REST), target_id="")
 
 
 def _kind_of(records: Sequence[TransferRecord], whole: TransactionRecord | None) -> str:

@@ -43,6 +43,7 @@ from raftpay.recovery.reconcile.comparing import (
     as_sent,
     compare_accounts,
     compare_transfers,
+    identity_of,
     transaction_as_sent,
 )
 from raftpay.recovery.reconcile.undoing import Undoing
@@ -92,20 +93,22 @@ class Tally:
 class Summary:
     """open_holds: pending transfers that are open only because their post or void is missing.
 
-    altered_accounts: those with another status, overdraft limit or metadata than before.
+    altered_accounts: those with another identity, status, overdraft limit or metadata than before.
+    missing_refusals: ids that only the old ledger has refused. The caller adds them from `lost_refusals`.
     """
 
     transfers: dict[Fate, Tally] = field(default_factory=lambda: {fate: Tally() for fate in Fate})
     open_holds: Tally = field(default_factory=Tally)
     missing_accounts: Tally = field(default_factory=Tally)
     altered_accounts: Tally = field(default_factory=Tally)
+    missing_refusals: Tally = field(default_factory=Tally)
 
     @property
     def is_good(self) -> bool:
         """Whether everything that was in the old books is in the new ones."""
         missing = (Fate.OTHERWISE, Fate.LOST, Fate.DECIDE)
         counts = [self.transfers[fate].count for fate in missing]
-        return not any((*counts, self.missing_accounts.count, self.altered_accounts.count))
+        return not any((*counts, self.missing_accounts.count, self.altered_accounts.count, self.missing_refusals.count))
 
 
 def reconcile(
@@ -237,6 +240,8 @@ class LostFiles:
 
     def add_account(self, found: AccountFinding) -> None:
         then, now = found.then, found.now
+        if now is not None and identity_of(now) != identity_of(then):
+            self._decide("It had another currency, code, reference or flags", [], then.id)
         if now is not None and now.metadata != then.metadata:
             options = _metadata_options(then.metadata)
             removed = [f"--remove={key}" for key in now.metadata if key not in then.metadata]

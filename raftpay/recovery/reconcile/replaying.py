@@ -81,6 +81,16 @@ def summed_up(items: Iterable[Item], *, with_ids: bool = False) -> Plan:
     return plan
 
 
+def dropped_since(plan: Plan, rest: Plan, items: Iterable[Item]) -> Plan:
+    """Sum up those items of `plan` that were to come back, and that the later plan `rest` leaves out.
+
+    That happens if the new ledger changes meanwhile. Only then are the items read.
+    """
+    before, after = ({tuple(item.ids) for item in (*one.left, *one.omitted)} for one in (plan, rest))
+    dropped = after - before
+    return summed_up((item for item in items if tuple(item.ids) in dropped), with_ids=True) if dropped else Plan()
+
+
 def _concludes(item: Item) -> bool:
     """Whether it says that a file is paid. That must not come back while one of its payments may be missing."""
     return any(map(is_conclusion, item.records))

@@ -1,0 +1,179 @@
+"""`reconcile` with holds that have gone on in the new ledger. No lost request may go unlisted."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from raftpay.ledger import TIME_MAX, Account, CreateAccounts, CreateTransactions, Transaction, Transfer, TransferFlag
+from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
+from raftpay.recovery.reconcile.reconciling import reconcile
+from raftpay.recovery.reconcile.replaying import dropped_since, summed_up
+from tests.ledger.random_commands import SECOND
+from tests.recovery.test_replaying import HOLD, OTHER, applied, named, parted, send
+from tests.recovery.test_replaying_cards import plan_of
+
+
+def on_hold(id_, flags, amount=None):
+    return Transfer(id_, "", "", amount, flags=flags, target_id="hold")
+
+
+CANCEL, RELEASE = on_hold("cancel", VOID), on_hold("release", VOID)
+LOWER, PART = on_hold("lower", ADJUST, 40), on_hold("part", POST | KEEP_REST, 30)
+FINAL, REST = on_hold("final", POST, 20), on_hold("rest", POST)
+
+
+def is_clear(old, new):
+    return reconcile(old, new, certain_until=TIME_MAX, now_ns=new.time).is_good
+
+
+@pytest.mark.parametrize(
+    ("lost", "since", "include", "left", "omitted", "paid"),
+    [
+        ([CANCEL], [REST], ["cancel"], ["cancel"], [], 100),
+        ([LOWER], [REST], [], ["lower"], [], 100),
+        ([CANCEL], [PART], [], ["cancel"], [], 30),
+        ([CANCEL], [PART], ["cancel"], [], [], 30),
+        ([CANCEL], [PART, RELEASE], [], ["cancel"], [], 30),
+        ([LOWER, CANCEL], [RELEASE], [], [], ["lower", "cancel"], 0),
+        ([LOWER, FINAL], [FINAL], [], [], ["lower"], 20),
+        ([PART, FINAL], [RELEASE], [], [], [], 50),
+        ([PART, FINAL], [FINAL], [], [], [], 50),
+        ([PART], [FINAL], ["*"], ["part"], [], 20),
+        ([PART], [FINAL], ["part"], [], [], 50),
+        ([PART], [REST], ["part"], ["part"], [], 100),
+        ([PART, REST], [REST], ["part"], ["part", "rest"], [], 100),
+        ([LOWER, PART], [FINAL], ["part"], ["lower", "part"], [], 20),
+        ([FINAL], [replace(FINAL, id="instead")], ["final"], ["final"], [], 20),
+        ([FINAL], [RELEASE, Transfer("instead", "ann", "ben", 20)], [], ["final"], [], 20),
+    ],
+)
+def test_the_outcome_of_a_lost_request_whose_hold_has_gone_on(lost, since, include, left, omitted, paid):
+    old, new = parted(lost, since, shared=[HOLD])
+
+    for _ in range(2):
+        refused, rest = applied(old, new, include=include)
+
+        assert (refused, rest.count, named(rest.left), named(rest.omitted)) == ([], 0, left, omitted)
+        assert (new.lookup_accounts(["ben"])[0].balance, is_clear(old, new)) == (paid, not left)
+
+
+def test_a_capture_that_is_made_while_the_plan_is_made_is_not_doubled():
+    too_much = Transfer("late", "ann", "ben", 1)
+    old, new = parted([too_much, PART], [Transfer("more", "bank", "ann", 1), too_much], shared=[HOLD])
+    plan = plan_of(old, new)
+    assert next(plan).ids == ["late"]  # The rows of the new ledger have been read.
+
+    send(new, replace(FINAL, amount=30))
+
+    assert named(summed_up(plan).left) == ["part"]
+
+
+def test_what_a_later_plan_leaves_out_does_not_count_as_brought_back():
+    old, new = parted([CANCEL, OTHER], shared=[HOLD])
+    shown = [*plan_of(old, new)]
+    send(new, REST)
+
+    _, rest = applied(old, new)
+
+    assert dropped_since(summed_up(shown), rest, shown).ids == ["cancel"]
+
+
+def test_a_transaction_that_was_refused_then_and_is_paid_now_is_listed():
+    sale = CreateTransactions([Transaction("sale", [Transfer("leg", "ann", "ben", 101)])])
+    old, new = parted([sale], [Transfer("more", "bank", "ann", 1), sale])
+
+    assert (named(applied(old, new)[1].left), is_clear(old, new)) == (["leg"], False)
+
+
+def test_an_import_that_was_repeated_with_another_amount_is_listed():
+    old, new = parted([])
+    for amount, ledger in enumerate((old, new), 1):
+        send(ledger, replace(OTHER, amount=amount, flags=TransferFlag.IMPORTED, timestamp=999), after=SECOND)
+
+    assert (named(applied(old, new)[1].left), is_clear(old, new)) == (["other"], False)
+
+
+@pytest.mark.parametrize("other", [{"currency": "USD"}, {"metadata": {"tier": "gold"}}])
+def test_an_account_that_was_opened_again_in_another_form_is_listed(other):
+    account = Account("cy", "EUR")
+    old, new = parted([CreateAccounts([account])], [CreateAccounts([replace(account, **other)])])
+
+    _, rest = applied(old, new)
+
+    assert (named([*rest.left, *rest.omitted]), is_clear(old, new)) == (["cy"], False)
+
+
+def random_request(dice, id_, earlier):
+    """Each hold is for another payee, so the payee's credits say what was captured."""
+    flags = dice.choice([VOID, ADJUST, POST, POST | KEEP_REST, POST | KEEP_REST, REVERSAL, 0, 0])
+    amount = None if flags == VOID or (flags == POST and dice.random() < 0.5) else dice.randint(1, 70)
+    if not flags:
+        return Transfer(id_, "ann", "bank", 30 + amount)
+    targets = [one.id for one in earlier] if flags == REVERSAL and earlier else ["for-ben", "for-dan"]
+    return Transfer(id_, "", "", amount, flags=flags, target_id=dice.choice(targets))
+
+
+def acknowledged(ledger, requests, wrapped):
+    """Send them one by one, those in `wrapped` as transactions. Returns the records of those that were made."""
+    for one in requests:
+        send(ledger, CreateTransactions([Transaction(f"tx-{one.id}", [one])]) if one.id in wrapped else one)
+    return {one.id: one for one in ledger.lookup_transfers([one.id for one in requests]) if one}
+
+
+def captures(records, hold):
+    return {(one.id, one.amount) for one in records.values() if one.flags & POST and one.hold_id == hold.id}
+
+
+def check_random_loss(dice, seen):
+    """The oracle knows only what both ledgers acknowledged, and the balances."""
+    holds = [
+        Transfer(f"for-{payee}", "bank", payee, 100, flags=PENDING, timeout_s=dice.choice([0, 0, 10, 90]))
+        for payee in ("ben", "dan")
+    ]
+    kept = dice.choice([1, 2, 2])
+    (old, new), lost, since = parted([], shared=holds[:kept]), holds[kept:], []
+    for number in range(dice.randint(1, 6)):
+        lost.append(random_request(dice, f"lost-{number}", lost))
+    for number in range(dice.randrange(5)):
+        since.append(dice.choice(lost) if dice.random() < 0.4 else random_request(dice, f"new-{number}", since))
+    wrapped = {one.id for one in (*lost, *since) if dice.random() < 0.15}
+    then, now = acknowledged(old, lost, wrapped), acknowledged(new, since, wrapped)
+    send(new, after=60 * SECOND)
+
+    refused, rest = applied(old, new, keeps_going=True)
+
+    undecided = {id_ for item in (*refused, *rest.left) for id_ in item.ids}
+    omitted = {id_ for item in rest.omitted for id_ in item.ids}
+    for one, found in zip(then.values(), new.lookup_transfers([*then]), strict=True):
+        is_back = found is not None and (one.flags & VOID or found.amount == one.amount)
+        assert is_back or one.id in undecided or (one.id in omitted and one.flags & VOID), (one.id, lost, since)
+        seen["capture without its hold"] += bool(is_back and one.flags & POST and not found.target_id)
+    for hold in holds:
+        before, after = captures(then, hold), captures(now, hold)
+        charged = new.lookup_accounts([hold.credit_account])[0].credits_posted
+        charged -= sum(
+            one.amount
+            for one in new.lookup_transfers([*{*then, *now}])
+            if one and one.flags & REVERSAL and one.credit_account == hold.credit_account
+        )
+        if after - before:
+            # The new capture was made without knowledge of these, so a person has to look at each.
+            unknown = {one.id for one in then.values() if one.hold_id == hold.id} - {*now}
+            assert (unknown - undecided, charged) == (set(), sum(amount for _, amount in after)), (lost, since)
+            assert not (unknown and is_clear(old, new)), (lost, since)
+            seen["conflict"] += bool(unknown)
+        else:
+            assert charged == sum(amount for id_, amount in before if id_ in now or id_ not in undecided), (lost, since)
+    seen.update({"omitted": len(omitted), "refused": len(refused), "all clear": not undecided})
+
+
+@pytest.mark.parametrize("count", [100, pytest.param(1000, marks=pytest.mark.long)])
+def test_whatever_both_ledgers_did_nothing_lost_goes_unlisted_or_is_charged_twice(count):
+    seen = Counter()
+
+    for seed in range(count):
+        check_random_loss(Random(seed), seen)
+
+    assert set(+seen) == {"capture without its hold", "conflict", "omitted", "refused", "all clear"}
