@@ -2,7 +2,7 @@
 PYTHON ?= python3
 BIN := .venv/bin
 SOAK_SECONDS ?= 600
-DISASTERS ?= switch site mistake quorum copy relay return
+DISASTERS ?= switch site mistake quorum copy relay return cutoff
 SEEDS ?= 1 2 3 4 5 6 7 8 9 10
 FAULT_MINUTES ?= 10
 INPUTS ?= 10000000

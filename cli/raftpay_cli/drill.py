@@ -32,7 +32,8 @@ from raftpay.drills.site import drill_site
 from raftpay.drills.standards import seconds
 from raftpay.drills.standby import drill_new_switch, drill_promote, drill_switch
 from raftpay.drills.strikes import ISOLATED_KINDS, KINDS
-from raftpay.drills.system import DISASTERS
+from raftpay.drills.system import CUTOFF, DISASTERS
+from raftpay.drills.system.cutoff import drill_cutoff
 from raftpay.drills.system.disasters import drill_system
 from raftpay.drills.system.harmless import drill_harmless
 from raftpay.drills.system.sites import Automation
@@ -409,6 +410,8 @@ def system(
     each, the drill recovers with the runbook's commands. It passes if application, receiver, export and ledger then
     agree to the cent, nothing is doubled, every loss was listed, and `raftpay status` has noticed.
 
+    The disaster cutoff needs a lease and an armed standby, so it runs alone, and no seed picks it.
+
     \b
     raftpay drill system site
     raftpay drill system --seed 7
@@ -416,12 +419,19 @@ def system(
     """
     number = random.randrange(10**6) if seed is None else seed
     times = _times(given)
+    if CUTOFF in disasters:
+        if unattended or len(disasters) > 1:
+            raise click.UsageError(f"{CUTOFF} runs alone: name no other disaster, and leave out --unattended")
+        course = Course("system", f"The primary is cut off and keeps running ({times}; seed {number})")
+        return _run(settings, course, out, lambda folder: drill_cutoff(times, number, folder, course, say))
     if disasters if unattended else times != _QUICK:
-        raise click.UsageError("--unattended takes no disasters, and --silence, --lease and --replace-after need it")
+        raise click.UsageError(
+            f"--unattended takes no disasters, and --silence, --lease and --replace-after need it or {CUTOFF}"
+        )
     if unattended:
         course = Course("system", f"Two voters are lost, then their site, with nobody on call ({times}; seed {number})")
         return _run(settings, course, out, lambda folder: drill_unattended(times, number, folder, course, say))
-    kinds = disasters or random.Random(number).sample(list(DISASTERS), k=3)
+    kinds = disasters or random.Random(number).sample([kind for kind in DISASTERS if kind != CUTOFF], k=3)
     course = Course("system", f"Disasters strike two sites and their application: {', '.join(kinds)} (seed {number})")
     return _run(settings, course, out, lambda folder: drill_system(kinds, number, folder, course, say))
 

@@ -2,11 +2,12 @@
 
 `sites` runs the product: nodes, gateways, relays and an operator's commands. `shop` and `receiver` stand for the user's
 programs, and speak only HTTP. `disasters` has the stories, `rehearsal` the steps that they share, `verdict` the checks.
-`unattended` and `harmless` run the same system with a spare and an armed standby.
+`unattended`, `cutoff` and `harmless` run the same system with a spare and an armed standby.
 """
 
 from typing import Final
 
+CUTOFF: Final = "cutoff"
 DISASTERS: Final = {
     "switch": "payments move to the standby, and back",
     "site": "a site is lost, with payments that are in no backup",
@@ -15,6 +16,7 @@ DISASTERS: Final = {
     "copy": "a test copy gets production's relay and export",
     "relay": "the host of the sending relay is lost, then the other's",
     "return": "a lost site comes back after its standby has taken over",
+    CUTOFF: "the primary is cut off and keeps running, and holds go on at the standby",
 }
 EVENTS: Final = {
     "restarts": "all nodes of both sites restart, one after the other",

@@ -1,4 +1,4 @@
-"""The seven disasters, each with its recovery as docs/runbook.md gives it.
+"""The disasters that an operator handles, each with its recovery as docs/runbook.md gives it.
 
 Each begins and ends with a live site and a standby that follows it, so they can come in any order.
 """

@@ -83,6 +83,53 @@ def order(name: str, price: int) -> Iterator[Write]:
         yield replace(_post(f"holds/{hold.id}/void", {}, line("void", wallet, SUPPLIER, 2 * price - 1)), moves=False)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class InterruptedHolds:
+    """The writes for holds that are changed at a primary which is cut off, and then ended at its standby."""
+
+    before: list[Write]
+    lost: list[Write]
+    after: list[Write]
+    # These return what the captures at the standby took beyond what the lost writes allow.
+    refunds: list[Write]
+    # By the id of each lost write, the list of `reconcile --apply --json` that must have it.
+    outcomes: dict[str, str]
+
+
+def interrupted_holds() -> InterruptedHolds:
+    guest, total, lowered, part = f"{SHOP}:guest", 30_000, 10_000, 7_000
+
+    def change(hold: str, action: str, id_: str, amount: int = total, /, **body: object) -> Write:
+        write = _post(f"holds/{hold}/{action}", body, Line(id_, guest, FEES, amount, CURRENCY))
+        return replace(write, moves=action == "post")
+
+    def refund(capture: str, amount: int) -> Write:
+        line = Line(f"{capture}-refund", FEES, guest, amount, CURRENCY)
+        return _post(f"transfers/{capture}/reverse", {"amount": str(amount)}, line)
+
+    holds = [Line(name, guest, FEES, total, CURRENCY) for name in ("flight", "hotel", "car", "deposit")]
+    lost = {
+        change("flight", "void", "flight-cancelled"): "left",
+        change("hotel", "adjust", "hotel-lowered", total=str(lowered)): "left",
+        change("car", "post", "car-first-day", part, amount=str(part), flags=["keep_rest"]): "brought_back",
+        change("deposit", "void", "deposit-cancelled"): "omitted",
+    }
+    return InterruptedHolds(
+        before=[
+            _put("accounts", guest, {"currency": CURRENCY, "overdraft_limit": "0"}),
+            _transfer(Line("guest-top-up", FLOAT, guest, len(holds) * total, CURRENCY)),
+            *(replace(_put("holds", hold.id, _leg(hold), hold), moves=False) for hold in holds),
+        ],
+        lost=[*lost],
+        after=[
+            *(change(hold, "post", f"{hold}-captured") for hold in ("flight", "hotel")),
+            *(change(hold, "void", f"{hold}-released") for hold in ("car", "deposit")),
+        ],
+        refunds=[refund("flight-captured", total), refund("hotel-captured", total - lowered)],
+        outcomes={write.id: outcome for write, outcome in lost.items()},
+    )
+
+
 def _post(path: str, body: dict[str, object], *lines: Line) -> Write:
     """Its key is the id of its transfer, or of the transaction whose legs these are."""
     return Write(lines[0].id.partition("/")[0], "POST", f"/v1/{path}", json.dumps(body), lines)

@@ -12,7 +12,7 @@ import json
 import math
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import Future
 from enum import Enum
 from typing import Final
@@ -85,11 +85,30 @@ class Shop(Background):
         """Writes are admitted: send these again, then new ones. Raises LocalClusterError if one is not answered."""
         self._is_admitted = True
         for write in repeated:
-            give_up_at = time.monotonic() + SILENCE_MAX_S
-            while self._send(write) is Answer.AGAIN:
-                if time.monotonic() > give_up_at:
-                    raise LocalClusterError(f"{write.id} was sent again, and had no answer for {SILENCE_MAX_S:g} s")
+            self._send_until_answered(write)
         self._may_go_on.set_result(None)
+
+    def send(self, writes: Sequence[Write]) -> None:
+        """Send these one after the other. Raises LocalClusterError if one is not answered or not admitted."""
+        for write in writes:
+            began_at = time.monotonic()
+            answer = self._send_until_answered(write)
+            if answer is Answer.RESTORED:
+                raise LocalClusterError(f"{write.id} was refused as `restored`: writes have not been admitted")
+            if answer is not Answer.SURPRISE:
+                self.told.append((write, time.time_ns()))
+                self._note(began_at, len(write.lines))
+
+    def forget(self, ids: Collection[str]) -> None:
+        """Take these writes out of the shop's books, because an operator has said that they stay lost."""
+        self.told = [(write, at_ns) for write, at_ns in self.told if write.id not in ids]
+
+    def _send_until_answered(self, write: Write) -> Answer:
+        give_up_at = time.monotonic() + SILENCE_MAX_S
+        while (answer := self._send(write)) is Answer.AGAIN:
+            if time.monotonic() > give_up_at:
+                raise LocalClusterError(f"{write.id} was sent again, and had no answer for {SILENCE_MAX_S:g} s")
+        return answer
 
     async def _pay(self, client: AsyncClient) -> None:
         # A hold ends with the customer's next order, so some are open whenever a disaster strikes.

@@ -1,10 +1,10 @@
 """The checks of the system drill: what the shop was told, against the ledger, the receiver and the export. Pure."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from subprocess import CompletedProcess
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftpay.drills.judge import ALL_THERE, Finding, Line, Tally, finding, too_many
 from raftpay.drills.system.orders import CURRENCY, Write
@@ -109,6 +109,33 @@ def reconciled(lost: Sequence[Line], listed: Collection[str], transfers: Sequenc
         all_listed(lost, names, "by reconcile"),
         finding("reconcile brings every loss back", missing, f"{len(lost):,} transfers", "missing"),
     ]
+
+
+def listed_outcomes(
+    expected: Mapping[str, str], printed: Mapping[str, Any], exit_code: int
+) -> list[Finding]:  # Any: JSON
+    """Check the output of a `reconcile --apply` that has to leave something to the operator.
+
+    `expected` names the list that must have each id. Any other id must have been brought back.
+    """
+    found = dict.fromkeys(printed["brought_back"], "brought_back")
+    found |= {one["id"]: name for name in ("left", "omitted") for one in printed[name]}
+    wrong = [
+        f"{id_} is {found.get(id_, 'not listed')}"
+        for id_ in {**expected, **found}
+        if found.get(id_) != expected.get(id_, "brought_back")
+    ]
+    return [
+        finding("each lost request has the right outcome", wrong, f"{len(found):,} listed by reconcile"),
+        Finding("reconcile asks for a decision", exit_code == 1 and not printed["is_good"], f"exit code {exit_code}"),
+    ]
+
+
+def no_split_brain(acknowledged_at: Sequence[float], *, cut_at: float, opened_at: float) -> Finding:
+    """A primary that acknowledged nothing after it was cut off has shown nothing."""
+    last = max(acknowledged_at, default=cut_at)
+    found = f"it paid for {last - cut_at:.1f} s, and the standby opened after {opened_at - cut_at:.1f} s"
+    return Finding("the primary stops before the standby opens", cut_at < last < opened_at, found)
 
 
 def left_out(mistake: str, omitted: Collection[str]) -> Finding:

@@ -30,6 +30,22 @@ def test_the_system_survives_a_lost_site_and_a_test_copy(tmp_path):
 
 
 @pytest.mark.long
+def test_holds_go_on_at_the_standby_while_the_primary_is_cut_off(tmp_path):
+    done = CliRunner().invoke(root, ["drill", "system", "cutoff", f"--out={tmp_path}", "--json"])
+
+    report = json.loads(done.stdout)
+    assert [one for one in report["findings"] if not one["is_good"]] == []
+    assert (done.exit_code, report["lost"]["count"]) == (0, 4)
+    assert "Reading the old ledger in" in next(tmp_path.glob("*/commands.log")).read_text()
+
+
+def test_the_cutoff_is_not_combined_with_other_disasters():
+    done = CliRunner().invoke(root, ["drill", "system", "site", "cutoff"])
+
+    assert (done.exit_code, "cutoff runs alone" in done.stderr) == (2, True)
+
+
+@pytest.mark.long
 def test_a_site_that_never_started_fails_the_checks(tmp_path, monkeypatch):
     monkeypatch.setitem(sites_module.wait_until.__kwdefaults__, "timeout_s", 0)
     (tmp_path / "clusters").mkdir()

@@ -16,6 +16,8 @@ from raftpay.drills.system.verdict import (
     few_commands,
     lacking,
     left_out,
+    listed_outcomes,
+    no_split_brain,
     reconciled,
     taken_over,
 )
@@ -100,6 +102,30 @@ def test_reconcile_must_list_and_bring_back_every_loss_and_there_must_be_one():
     assert failed(reconciled(lost, {"post"}, RIGHT.transfers)) == ["every loss is listed"]
     assert failed(reconciled([], set(), RIGHT.transfers)) == ["every loss is listed"]
     assert "reconcile brings every loss back" in failed(reconciled(lost, {"post", "iso:1"}, [HOLD, POST]))
+
+
+@pytest.mark.parametrize(
+    ("fault", "exit_code", "verdicts"),
+    [
+        ({}, 1, [True, True]),
+        ({"left": [], "is_good": True}, 0, [False, False]),
+        ({"left": [], "omitted": [{"id": "void"}]}, 1, [False, True]),
+        ({"brought_back": []}, 1, [False, True]),
+        ({"omitted": [{"id": "another"}]}, 1, [False, True]),
+        ({}, 0, [True, False]),
+    ],
+)
+def test_a_wrong_outcome_or_an_all_clear_fails_the_cutoff(fault, exit_code, verdicts):
+    printed = {"is_good": False, "brought_back": ["part", "direct"], "left": [{"id": "void"}], "omitted": []}
+
+    findings = listed_outcomes({"void": "left", "part": "brought_back"}, printed | fault, exit_code)
+
+    assert [one.is_good for one in findings] == verdicts
+
+
+@pytest.mark.parametrize(("times", "is_good"), [([1, 12], True), ([12, 41], False), ([1], False), ([], False)])
+def test_the_primary_must_pay_after_the_cut_and_not_after_the_promotion(times, is_good):
+    assert no_split_brain(times, cut_at=10, opened_at=40).is_good == is_good
 
 
 def test_exactly_the_mistake_must_be_left_out():
