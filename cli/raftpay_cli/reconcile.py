@@ -132,7 +132,7 @@ def reconcile(settings: Settings, /, **options: Any) -> int:  # Any: the fields 
         undo = partial(
             _undoing, now, asked.mistakes, asked.unaffected, is_suspect=bool(suspicion) and not asked.no_mistake
         )
-        undoing, now_ns = undo(), time.time_ns()
+        undoing, now_ns = undo(), _present_ns(now.books)
         is_unnamed = undoing is not None and not undoing.is_named
         if asked.apply and is_unnamed:
             raise ConfigError(f"nothing was changed. {' '.join(_name_the_mistakes(suspicion, None))}")
@@ -227,6 +227,13 @@ def _stopped(path: Path, opened: ExitStack) -> _Recovered:
     replica, epoch = found.replica, found.replica.machine.epoch
     ancestry = Ancestry(found.cluster_id, found.founding_id, [one.origin_id for one in epoch.line[1:]], epoch)
     return _Recovered(replica.ledger, ancestry, read_restore_point(replica.disk))
+
+
+def _present_ns(new: Client | Ledger) -> int:
+    """Return the time by which holds expire and days end. A stopped node or an old release cannot tell its own."""
+    if isinstance(new, Ledger):
+        return max(new.time, time.time_ns())
+    return new.clock().time if new.status().command_version >= SETTINGS_VERSION else time.time_ns()
 
 
 def _suspicion(now: _Recovered, old: Rebuilt, *, is_backup: bool) -> str:
