@@ -15,7 +15,7 @@ from raftpay.drills.picture.timeline import Series
 from raftpay.drills.report import Case, Payments, Report
 from raftpay.drills.standards import answers, seconds
 from raftpay.drills.strikes import KINDS
-from raftpay.drills.system import STRIKES
+from raftpay.drills.system import CUTOFF, STRIKES
 
 _TITLES: Final = {
     "faults": "Drill: faults under load",
@@ -106,7 +106,9 @@ def lost_count(report: Report | PastDrill) -> str:
 
 def lost_words(report: Report) -> str:
     """What became of the payments that `lost_count` counts."""
-    return "lost and brought back" if report.drill == "system" and report.is_good and report.lost.count else "lost"
+    if report.drill != "system" or not report.is_good or not report.lost.count:
+        return "lost"
+    return "lost and reconciled" if any(one.kind == CUTOFF for one in report.strikes) else "lost and brought back"
 
 
 def amounts(some: Payments) -> str:
