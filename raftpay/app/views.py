@@ -136,7 +136,7 @@ class TransferView(Struct, gc=False):
     captured: Annotated[str, Meta(description="What the posts of this hold have moved.")] | UnsetType = UNSET
     remaining: Annotated[str, Meta(description="What this hold still reserves.")] | UnsetType = UNSET
     expires_at: Annotated[str, Meta(description="The deadline of a hold, if it has one.")] | UnsetType = UNSET
-    refunded: Annotated[str, Meta(description="What its reversals have sent back.")] | UnsetType = UNSET
+    refunded: Annotated[str, Meta(description="Its refunds, less what was reversed of them.")] | UnsetType = UNSET
 
     @classmethod
     def of(cls, record: TransferRecord, units: Units = NO_UNITS) -> Self:

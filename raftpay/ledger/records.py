@@ -102,7 +102,7 @@ class TransferRecord(Struct, frozen=True, gc=False):
     Only lookups by id and `open_holds` tell the following. Elsewhere they are None, and `==` ignores them.
     captured, remaining: of a hold: what its posts have moved, and what it still reserves. `amount` stays as placed.
     expires_at: of a hold, nanoseconds since the epoch; 0 means never.
-    refunded: of a transfer that moved money: what its reversals have sent back.
+    refunded: of a transfer that moved money: what its reversals have sent back, less what was reversed of those.
     """
 
     id: str

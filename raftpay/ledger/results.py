@@ -1,8 +1,8 @@
 """The ledger's answers: one number per event, with a name, a class and a sentence that says what the caller should do.
 
-Results are data, never exceptions. The order of an enum is the order of the checks: an event gets the first one that
-fails. The numbers are the wire format: a released number never changes its meaning. New results get new numbers, and
-are checked after the older ones of their kind. No rule lives here: the ledger decides, clients show the sentences.
+Results are data, never exceptions. An event gets the result of the first check that fails. The numbers are the wire
+format: a released number never changes its meaning. New results get new numbers wherever they are checked, so the order
+of an enum is only roughly that of the checks. No rule lives here: the ledger decides, clients show the sentences.
 """
 
 from enum import Enum, IntEnum
@@ -71,7 +71,7 @@ class Result(IntEnum):
 # fmt: off
 
 class CreateAccountResult(Result):
-    """What became of a request to open an account, in order of precedence."""
+    """What became of a request to open an account."""
 
     CREATED = 0, OK, None, "Done: the account is in the ledger and will stay there."
     LINKED_EVENT_FAILED = 1, DEFINITE, None, (
@@ -123,7 +123,7 @@ def _taken(difference: str) -> str:
 
 
 class CreateTransferResult(Result):
-    """What became of a transfer or a transaction, in order of precedence."""
+    """What became of a transfer or a transaction."""
 
     CREATED = 0, OK, None, "Done: the transfer is in the ledger and will stay there."
     LINKED_EVENT_FAILED = 1, DEFINITE, None, (
@@ -294,7 +294,8 @@ class CreateTransferResult(Result):
     # Only for events with a value date, ADJUST or FORCED: clients of 0.3.0 do not know these.
     EXISTS_WITH_DIFFERENT_VALUE_DATE = 82, DEFINITE, "AM05", _taken("a different value_date")
     VALUE_DATE_OUT_OF_RANGE = 83, STATE, "DT01", (
-        "Give a value_date from 1970-01-02 up to the day on which the ledger books the transfer, under a new id.")
+        "Give a value_date from 1970-01-02, or for a reversal from its target's value date, up to the day on which the "
+        "ledger books the transfer, under a new id.")
     PERIOD_CLOSED = 84, DEFINITE, "DT01", (
         "The value_date is in a closed period, whose figures never change: give a later one, or none for today.")
     TOTAL_BELOW_CAPTURED = 85, DEFINITE, "AM09", (

@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 
 # The newest version of commands, and the oldest that this release can still write while other nodes know no newer one.
 # A version fixes what its commands do for ever: changing a rule takes a new version (see create_transfers.py).
-COMMAND_VERSION: Final = 5
+COMMAND_VERSION: Final = 6
 COMMAND_VERSION_MIN: Final = 1
 # The first version with callers, metadata, transactions, notes and the reasons of refusals.
 CALLERS_VERSION: Final = 4
@@ -21,6 +21,8 @@ CALLERS_VERSION: Final = 4
 SETTINGS_VERSION: Final = 5
 # The first version with value dates and the flags from FORCED on.
 CARDS_VERSION: Final = 5
+# The first version in which a refund that was reversed can be made again. create_transfers.py lists its other rules.
+NET_REFUNDS_VERSION: Final = 6
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -136,6 +138,7 @@ class Transfer(Struct, frozen=True, array_like=True, gc=False):
     timestamp: 0, or with IMPORTED the transfer's own time in nanoseconds since the epoch.
     metadata: as of an account. A post, void or reversal without any gets its target's.
     value_date: the day on which it counts, if not the day on which it is booked. Not in the future or a closed period.
+        That of a reversal may not be before the day on which its target counts.
     """
 
     id: str

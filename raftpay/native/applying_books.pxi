@@ -425,6 +425,7 @@ cdef class Tables:
             self._last_timestamp = row.timestamp
             self._rows.put(fingerprint, row.row)
         self._move(row, 1)
+        self._count_empty_hold(row, 1)
         self._open.append(row)
         _add_to_history(self._checkpoints, <array>self._histories[row.debit], &self._of, row.debit, row.row, self._base)
         _add_to_history(
@@ -486,6 +487,7 @@ cdef class Tables:
         self._take_from_history(row.credit)
         self._take_from_history(row.debit)
         self._move(&row, -1)
+        self._count_empty_hold(&row, -1)
         if row.flags & PENDING:
             self._set_closed(&row, False)
             if row.timeout_s:
@@ -502,6 +504,15 @@ cdef class Tables:
                 self._set_closed(&target, True)
         self._rows.remove(fingerprint, row.row)
         return self._open.take_back()
+
+    cdef inline int _count_empty_hold(self, Row *row, int sign) except -1:
+        """Keeps Pendings.empty_holds up to date when the row is entered (1) or rolled back (-1)."""
+        if row.flags & PENDING:
+            if not row.amount:
+                self._pendings.count_empty_hold(row.debit, row.credit, sign)
+        elif row.flags & (POST | VOID | EXPIRY) and not row.target_amount:
+            self._pendings.count_empty_hold(row.debit, row.credit, -sign)
+        return 0
 
     cdef inline void _move(self, Row *row, int64 sign) noexcept:
         cdef int64 pending = sign * _pending_change(row.flags, row.amount, row.target_amount)

@@ -37,8 +37,13 @@ cdef class Engine(Tables):
         self._recalled_newest = books.transfers.recalled_newest
 
     def ids_to_recall(self, TransferCommand command not None):
-        """The ids of its transfers and transactions, and those of targets that are not in memory. None is empty."""
+        """The ids of its transfers and transactions, and those of targets that are not in memory. None is empty.
+
+        Also returns the `refunded_ids` of History.recall.
+        """
         cdef Texts ids = Texts()
+        cdef list refunded_ids = []
+        cdef bint is_found
         cdef Event *event
         cdef Py_ssize_t place
         cdef Event *ahead
@@ -53,7 +58,7 @@ cdef class Engine(Tables):
             if command._wholes[place].id.size:
                 ids.add(command.span(command._wholes[place].id))
         if not command._target_bytes:
-            return ids
+            return ids, refunded_ids
         self._begin()
         for place in range(command._count):
             event = &command._events[place]
@@ -64,14 +69,16 @@ cdef class Engine(Tables):
                     ahead = event + (2 - step) * AHEAD
                     if ahead.target_id.size:
                         self._prefetch_row(ahead.target_fingerprint, step, ahead)
-            if event.target_id.size and (
-                not self._find_target(event.target_fingerprint, command.span(event.target_id), &row)
-                # An ended hold in the remains may have successors that have left memory.
-                or (row.row < self._first_row and self._deadlines.status(row.link)[0] != PENDING_OPEN)
-            ):
+            if not event.target_id.size:
+                continue
+            is_found = self._find_target(event.target_fingerprint, command.span(event.target_id), &row)
+            # An ended hold in the remains may have successors that have left memory.
+            if not is_found or (row.row < self._first_row and self._deadlines.status(row.link)[0] != PENDING_OPEN):
                 ids.add(command.span(event.target_id))
+            if event.flags & REVERSAL and (not is_found or row.flags & REVERSAL):
+                refunded_ids.append(command.text(event.target_id))
         self._end()
-        return ids
+        return ids, refunded_ids
 
     def release_due(self, int64 time, Py_ssize_t count_max):
         """Books.release_due."""
@@ -415,7 +422,11 @@ cdef class Engine(Tables):
             self._books.use_cards()
             self._offset_minutes, self._closed = self._books.calendar
             self._uses_cards = True
-        return not day or self._closed < day <= (time // NANOSECONDS // 60 + self._offset_minutes) // (24 * 60)
+        return not day or self._closed < day <= self._day_of(time)
+
+    cdef inline int64 _day_of(self, int64 time) noexcept:
+        """Calendar.day_of. `_may_use_cards` must have read the calendar."""
+        return (time // NANOSECONDS // 60 + self._offset_minutes) // (24 * 60)
 
     cdef inline bint _has_currency(self, Event *event, int32_t account) except -1:
         """Whether the event names the account's currency, or none."""
@@ -483,9 +494,12 @@ cdef class Engine(Tables):
         if not row.flags & REVERSAL:
             return self._check_settlement(event, row, target)
         row.debit, row.credit = target.credit, target.debit
-        if target.flags & (PENDING | VOID):
+        # Python keeps the net refunds, which differ from the plain sums once a reversal has been reversed.
+        if target.flags & (PENDING | VOID | REVERSAL) or self._reversed.taken_back.get(target.row):
             return ASK
-        if row.amount > target.amount - <int64>self._reversed.of(target.row):
+        if row.value_date and row.value_date < (target.value_date or self._day_of(target.timestamp)):
+            return ASK
+        if row.amount and row.amount > target.amount - <int64>self._reversed.of(target.row):
             return EXCEEDS_REVERSIBLE_AMOUNT
         return _check_open(&self._of, row) or _check_room(&self._of, row, row.amount)
 

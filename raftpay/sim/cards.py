@@ -59,7 +59,9 @@ class Cards:
         if choice < 0.7:
             flags, amount = rng.choice([(0, 3), (TAKE_REST, None), (TAKE_REST | FORCED, None)])
             refund = Transfer(new.id, "", "", amount, flags=REVERSAL | flags, target_id=rng.choice(self._payments))
-            return Operation([refund])
+            # Later refunds aim at this refund, and again at its payment, as in a dispute.
+            self._payments += [refund.id, refund.target_id]
+            return Operation([replace(refund, value_date=rng.choice([None, None, date_of(_TODAY - 1)]))])
         if choice < 0.82:
             self._payments.append(new.id)
             flags, amount = rng.choice([(0, new.amount), (FORCED, 300), (TAKE_REST, None)])
@@ -112,8 +114,12 @@ def _problems(ledger: Ledger, made: list[TransferRecord]) -> Iterator[str]:
             captured[one.hold_id] += one.amount
             if captured[one.hold_id] > totals[one.hold_id] and not one.flags & FORCED:
                 yield f"{one} captures more than the total of {totals[one.hold_id]}"
-        elif one.flags & REVERSAL:
-            refunded[one.target_id] += one.amount
+    days = {one.id: one.value_date or date_of(Calendar().day_of(one.timestamp)) for one in made}
+    for one in reversed(made):
+        if one.flags & REVERSAL:
+            refunded[one.target_id] += one.amount - refunded[one.id]
+            if days[one.id] < days[one.target_id]:
+                yield f"{one} counts on a day before its target, which counts on {days[one.target_id]}"
     for one in filter(None, ledger.lookup_transfers([one.id for one in made])):
         remaining = totals[one.id] - captured[one.id] if one.pending_status == "pending" else 0
         due = [captured[one.id], remaining, refunded[one.id]]

@@ -49,7 +49,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay.storage.files import finish
 from raftpay.storage.overlay import file_in_memory
-from tests.ledger.random_cards import DAY, CardMaker
+from tests.ledger.random_cards import DAY, CardMaker, DisputeMaker
 from tests.ledger.random_commands import (
     BALANCING,
     CLOSING,
@@ -94,7 +94,7 @@ class Run:
         self.batch = dice.choice((9, 60, 700, 8000))
         self.sealed = SealedInMemory(self.first) if self.batch < 8000 else None
         self.ledger = Ledger(self.sealed, sizes=self.sizes)
-        self.maker = CardMaker(has_long_batches=True)
+        self.maker = (DisputeMaker if seed % 3 == 2 else CardMaker)(has_long_batches=True)
         self.accounts = [f"p{number}" for number in range(dice.choice((4, 40, 3000)))]
         self.ids = 0
         self.counts: Counter[str] = Counter()

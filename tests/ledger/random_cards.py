@@ -5,9 +5,23 @@ from random import Random
 
 from msgspec.structs import replace
 
-from raftpay.ledger import AMOUNT_MAX, Act, Command, Operate, OperatorAction, Request, Transaction, Transfer, days
+from raftpay.ledger import (
+    AMOUNT_MAX,
+    Account,
+    Act,
+    Command,
+    CreateAccounts,
+    CreateTransfers,
+    Operate,
+    OperatorAction,
+    Request,
+    Transaction,
+    Transfer,
+    days,
+)
+from raftpay.ledger.transfers import REVERSAL, VOID
 from tests.ledger.random_commands import CLOSING, PENDING, POST, SECOND, SMALL, CommandMaker, is_lucky
-from tests.ledger.twin_cards import ADJUST, FORCED, KEEP_REST, TAKE_REST
+from tests.ledger.twin_cards import ADJUST, FORCED, KEEP_REST, TAKE_REST, F
 
 DAY = 86_400 * SECOND
 
@@ -80,3 +94,28 @@ class CardMaker(CommandMaker):
         if is_lucky(dice, 25):
             return replace(event, flags=event.flags ^ dice.choice((FORCED, KEEP_REST, ADJUST, TAKE_REST)))
         return replace(event, value_date=self.day(dice)) if is_lucky(dice, 25) else super().changed(dice, event)
+
+
+class DisputeMaker(CardMaker):
+    """Mostly reverses payments and their reversals, and closes accounts whose holds reserve nothing."""
+
+    def request(self, dice: Random) -> Request:
+        if is_lucky(dice, 85):
+            return super().request(dice)
+        name = f"guest{dice.randrange(6)}"
+        if is_lucky(dice, 35):
+            return CreateAccounts([Account(f"guest{number}", "EUR") for number in range(6)])
+        hold = Transfer(self.new_id(dice), name, "a", 0, flags=PENDING, timeout_s=dice.choice((0, 1)))
+        closing = Transfer(self.new_id(dice), name, "a", 0, flags=int(PENDING | F.CLOSING_DEBIT | F.LINKED))
+        post = Transfer(self.new_id(dice), "", "", None, flags=POST | FORCED, target_id=closing.id)
+        return CreateTransfers([hold, closing, post][dice.randrange(2) :])
+
+    def transfer(self, dice: Random) -> Transfer:
+        paid = [one for one in self.created if one.amount and not one.flags & (PENDING | VOID)]
+        if not paid or is_lucky(dice, 30):
+            return super().transfer(dice)
+        target = dice.choice(paid)
+        target_id = target.target_id if target.flags & REVERSAL and is_lucky(dice, 40) else target.id
+        flags, amount = dice.choice(((0, 1), (0, None), (TAKE_REST, None), (FORCED, target.amount // 2)))
+        day = self.day(dice) if is_lucky(dice, 20) else None
+        return Transfer(self.new_id(dice), "", "", amount, flags=REVERSAL | flags, target_id=target_id, value_date=day)

@@ -26,7 +26,7 @@ from raftpay.ledger import (
 )
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.replica.machine import COMMAND_VERSION, Machine
-from tests.ledger.random_cards import CardMaker
+from tests.ledger.random_cards import CardMaker, DisputeMaker
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.real import RealBooks
 
@@ -34,8 +34,9 @@ FOLDER = Path(__file__).parent / "recorded"
 SEEDS_WITH_SETTINGS = (40, 41)
 SEEDS_WITH_REPLAYS = range(42, 48)
 SEEDS_WITH_CARDS = range(45, 58)
+SEEDS_WITH_DISPUTES = range(200, 206)
 # The last ones have results that are rare.
-SEEDS = (*range(58), 61, 152)
+SEEDS = (*range(58), *SEEDS_WITH_DISPUTES, 61, 152)
 SEEDS_WITH_ACTS = 10
 COMMANDS = 50
 SIZES = (3, 7)
@@ -72,7 +73,7 @@ def new_ledger() -> Ledger:
 
 def _made(ledger: Ledger, seed: int) -> Iterator[bytes]:
     """Random commands that aim at what is in the ledger when they are asked for."""
-    kind = CardMaker if seed in SEEDS_WITH_CARDS else CommandMaker
+    kind = DisputeMaker if seed in SEEDS_WITH_DISPUTES else CardMaker if seed in SEEDS_WITH_CARDS else CommandMaker
     dice, maker, books = Random(seed), kind(has_long_batches=True), RealBooks(ledger, page_limit=100)
     command = maker.first_command()
     for _ in range(COMMANDS):

@@ -14,6 +14,7 @@ from raftpay.ledger.types import TIME_MAX
 WITHOUT_MEANING = {"pendings.deadlines", "accounts.shared_currencies", "transfers.is_overtaken"}
 # "names" has what "rows" has, and the endings of a block follow from its rows.
 ELSEWHERE = {"_accounts", "_transfers", "blocks", "names", "open", "remains", "_endings", "endings_known"}
+ELSEWHERE |= {"_reversals", "reversals_known", "empty_holds"}
 
 
 def contents(books: Books) -> dict[str, Any]:
@@ -26,6 +27,9 @@ def contents(books: Books) -> dict[str, Any]:
     }
     cells: dict[str, Any] = {"failed_ids": list(books.failed_ids), "volume": books.volume}
     cells["due"] = books.pendings.deadlines.due(TIME_MAX)
+    cells["empty_holds"] = dict(books.pendings.empty_holds)
+    taken_back, first = books.transfers.reversed_amounts.taken_back, books.transfers.firsts[0]
+    cells["taken_back"] = {row: amount for row, amount in taken_back.items() if amount and row >= first}
     for name, table in tables.items():
         for column in (slot for kind in type(table).__mro__[:-1] for slot in kind.__slots__):
             if f"{name}.{column}" not in WITHOUT_MEANING and column not in ELSEWHERE:

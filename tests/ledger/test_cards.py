@@ -61,7 +61,9 @@ def acts(books, *changes):
 
 def replayed(books, *events):
     steps = [Step(CreateTransfers([event], "till")) for event in events]
-    return books.ledger.apply(Command(books.time + 1, [Replay(steps, TIME_MAX, "eve")]))[0].results
+    return books.ledger.apply(Command(books.time + 1, [Replay(steps, TIME_MAX, "eve")]), version=books.version)[
+        0
+    ].results
 
 
 def test_a_closed_period_takes_nothing_but_retries():
@@ -82,6 +84,15 @@ def test_a_closed_period_takes_nothing_but_retries():
     assert books.pay(dated("t", NOV_30), on("early", "r", F.REVERSAL)) == ["period_closed", "created"]
     later = books.ledger.lookup_transfers(["i", "lost", "r"])
     assert [(one.value_date, one.timestamp > MIDNIGHT) for one in later] == [(None, True)] * 3
+
+
+def test_the_value_date_is_checked_after_the_form_and_before_the_funds():
+    books, late = at_midnight(), Transfer("late", "ann", "shop", 500, value_date=NOV_30)
+    acts(books, days.closing(NOV_30))
+
+    results = books.pay(replace(late, code=-1), late, replace(late, value_date=None), late)
+
+    assert results == ["code_invalid", "period_closed", "exceeds_credits", "id_already_failed"]
 
 
 def test_days_begin_at_the_offset_which_the_first_close_fixes():

@@ -18,7 +18,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 from raftpay.ledger import Command, CreateAccountResult, CreateTransferResult, OperatorResult, Request
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import COMMAND_VERSION
-from tests.ledger.random_cards import CardMaker
+from tests.ledger.random_cards import CardMaker, DisputeMaker
 from tests.ledger.random_commands import CommandMaker
 from tests.ledger.side_by_side import SideBySide
 
@@ -130,6 +130,8 @@ TestLedgerAgainstTwin = LedgerAgainstTwin.TestCase
 def counts_of_run(seed: int) -> Counter[str]:
     """Plays a run of commands drawn with the seed, longer batches among them, and counts the results."""
     kind = CardMaker if seed >= 100 and seed % 4 != 3 else CommandMaker
+    if kind is CardMaker and seed % 8 == 2:
+        kind = DisputeMaker
     dice, maker = Random(seed), kind(has_long_batches=True, is_recent=seed % 4 != 3)
     sizes = WindowSizes(*dice.choice(SIZES), dice.choice(FIRST_NUMBERS))
     # What an old log holds is replayed under the rules of its time.

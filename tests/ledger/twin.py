@@ -387,14 +387,16 @@ class Twin:
 
     def transfer(self, t: Transfer, time: int, is_import_batch: bool) -> tuple[str, Transfer | None]:
         is_imported = bool(t.flags & TransferFlag.IMPORTED)
+        known_flags = 2047 | cards.NEW_FLAGS if self.version >= 5 else 2047 if self.version == 4 else 1023
         fault = (
             batch_fault(t, time, is_imported=is_imported, is_import_batch=is_import_batch)
-            or ("reserved_flag" if t.flags & ~{5: 2047 | cards.NEW_FLAGS, 4: 2047}.get(self.version, 1023) else "")
+            or ("reserved_flag" if t.flags & ~known_flags else "")
             or ("" if is_id(t.id) else "id_invalid")
             or self._same_transfer(t)
             or ("id_already_failed" if t.id in self.books.failed else "")
             or transfer_form_fault(t)
             or cards.date_fault(self.books, t, time)
+            or ("value_date_out_of_range" if self._is_before_its_target(t) else "")
             or self._names_fault(t, time)
         )
         if fault:
@@ -405,9 +407,17 @@ class Twin:
         fault = self._import_fault(stored) or self._account_state_fault(stored) or self._room_fault(stored, time)
         return (self._told(fault, t), None) if fault else ("created", stored)
 
+    def _is_before_its_target(self, t: Transfer) -> bool:
+        target = self.books.newest(t.target_id)
+        if self.version < 6 or not (t.flags & REVERSAL and t.value_date and target and self.sees(target)):
+            return False
+        booked = cards.day_of(self.books, target.timestamp)
+        return t.value_date < min(target.value_date or booked, booked)
+
     def _rest(self, t: Transfer) -> int:
         if t.flags & REVERSAL:
-            return self.books.transfers[t.target_id].amount - self.books.reversed_amount(t.target_id)
+            refunded = self.books.net_refund if self.version >= 6 else self.books.reversed_amount
+            return self.books.transfers[t.target_id].amount - refunded(t.target_id)
         now = self.books.balances(t.debit_account)
         return max(0, now["credits_posted"] - now["debits_posted"] - now["debits_pending"])
 
@@ -426,7 +436,8 @@ class Twin:
             return "exists_with_different_debit_account"
         from_target = t.flags & (POST | VOID | ADJUST | REVERSAL)
         if t.flags & TAKE_REST:
-            same_amount = t.amount is None and not (known.flags & REVERSAL and self._rest(known))
+            paid = self.books.transfers[known.target_id].amount if known.flags & REVERSAL else 0
+            same_amount = t.amount is None and self.books.reversed_amount(known.target_id) >= paid
         elif known.flags & ADJUST:
             same_amount = t.amount in (None, self.books.totals[known.id])
         elif t.flags & BALANCING:
@@ -506,8 +517,13 @@ class Twin:
             return "reversed_transfer_not_posted"
         if not self._owns(target.credit_account):
             return "target_not_permitted"
-        amount = 1 if t.flags & TAKE_REST else target.amount if t.amount is None else t.amount
-        is_more = amount + self.books.reversed_amount(target.id) > target.amount
+        amount = max(1, self._rest(t)) if t.flags & TAKE_REST else target.amount if t.amount is None else t.amount
+        is_more = amount > self._rest(t)
+        after = self.books.copy()
+        after.transfers[t.id] = structs.replace(t, amount=amount)
+        while self.version >= 6 and target.flags & REVERSAL:
+            target = after.transfers[target.target_id]
+            is_more |= after.net_refund(target.id) > target.amount
         return "exceeds_reversible_amount" if is_more else ""
 
     def _filled_in(self, t: Transfer) -> Transfer:
@@ -561,7 +577,7 @@ class Twin:
         if t.flags & VOID or (t.flags & ADJUST and not is_closing and not cards.grows(self.books, t, t.timestamp)):
             return ""
         if is_closing and t.flags & FORCED and not t.flags & KEEP_REST:
-            return cards.final_fault(self.books, t)
+            return cards.final_fault(self.books, t, self.version)
         if self.books.frozen.get(t.debit_account) and not t.flags & FORCED:
             return "debit_account_frozen"
         if self.books.frozen.get(t.credit_account) and not t.flags & FORCED:

@@ -127,6 +127,10 @@ class Books:
         reversals = (t for t in self.transfers.values() if t.flags & REVERSAL)
         return sum(t.amount for t in reversals if t.target_id == transfer_id)
 
+    def net_refund(self, transfer_id: str) -> int:
+        reversals = (t for t in self.transfers.values() if t.flags & REVERSAL and t.target_id == transfer_id)
+        return sum(t.amount - self.net_refund(t.id) for t in reversals)
+
     def is_closed(self, account_id: str) -> bool:
         return bool(self.accounts[account_id].flags & CLOSED) or any(
             (t.flags & CLOSING_DEBIT and t.debit_account == account_id)
@@ -171,7 +175,7 @@ class Books:
         if record is None or record.flags & VOID or (record.flags & PENDING and " " in record.id):
             return record
         if not record.flags & PENDING:
-            return structs.replace(record, refunded=self.reversed_amount(transfer_id))
+            return structs.replace(record, refunded=self.net_refund(transfer_id))
         newest = self.newest(transfer_id)
         return structs.replace(
             record,

@@ -64,7 +64,7 @@ def grows(books: Books, t: Transfer, time: int) -> bool:
     return more_reserved(books, t) > 0 or bool(t.timeout_s and deadline and time + t.timeout_s * SECOND > deadline)
 
 
-def final_fault(books: Books, post: Transfer) -> str:
+def final_fault(books: Books, post: Transfer, version: int) -> str:
     """Of the forced post of a closing hold."""
     hold, voided, posted = books.transfers[post.target_id], books.copy(), books.copy()
     voided.ended[hold.id], posted.ended[hold.id], posted.transfers[post.id] = "voided", "posted", post
@@ -74,6 +74,8 @@ def final_fault(books: Books, post: Transfer) -> str:
     for account in filter(posted.is_closed, (hold.debit_account, hold.credit_account)):
         now = posted.balances(account)
         if now["debits_pending"] or now["credits_pending"] or now["debits_posted"] != now["credits_posted"]:
+            return "account_not_empty"
+        if version >= 6 and any(account in (t.debit_account, t.credit_account) for t in posted.open_pendings()):
             return "account_not_empty"
     return ""
 

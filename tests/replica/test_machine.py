@@ -76,7 +76,7 @@ def test_apply_on_two_nodes_gives_equal_ledgers() -> None:
 
 @pytest.mark.parametrize(
     ("payload", "found"),
-    [(b"", "no version (it is empty)"), (b"\x06\x92\x01\x90", "version 6"), (b"\x00", "version 0")],
+    [(b"", "no version (it is empty)"), (b"\x07\x92\x01\x90", "version 7"), (b"\x00", "version 0")],
 )
 def test_a_command_of_an_unknown_version_names_the_entry_and_the_version(payload: bytes, found: str) -> None:
     machine = Machine(Ledger())
@@ -85,7 +85,7 @@ def test_a_command_of_an_unknown_version_names_the_entry_and_the_version(payload
         machine.apply(8812, payload)
 
     assert str(caught.value) == (
-        f"log entry 8812: the command has {found}, this release knows versions 1 to 5; "
+        f"log entry 8812: the command has {found}, this release knows versions 1 to 6; "
         "the node stops rather than skip it. Run the release that wrote it on this node"
     )
 

@@ -14,6 +14,7 @@ from msgspec import structs
 
 from raftpay.errors import StorageError
 from raftpay.ledger.query.recent import RecentHistory
+from raftpay.ledger.query.refunds import RefundReader
 from raftpay.ledger.query.searching import search
 from raftpay.ledger.receipts import Refusal
 from raftpay.ledger.row import Movement
@@ -33,7 +34,8 @@ from raftpay.ledger.slices import Slices
 from raftpay.ledger.successors import is_successor, successor_id
 from raftpay.ledger.tables.books import Books
 from raftpay.ledger.tables.pendings import status_after
-from raftpay.ledger.transfers import NOTE, PENDING, VOID
+from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX
+from raftpay.ledger.transfers import NOTE, PENDING, REVERSAL, VOID
 from raftpay.ledger.types import Act, Command, CreateTransactions, CreateTransfers, Replay, SpendId
 
 # How many rows a query has in hand at once. Each may have 8 KiB of metadata.
@@ -98,18 +100,31 @@ class History:
 
     # By id.
 
-    def recall(self, ids: Sequence[str], reversed_ids: Sequence[str] = ()) -> Slices[None]:
+    def recall(self, ids: Sequence[str], refunded_ids: Sequence[str], reversed_ids: Sequence[str] = ()) -> Slices[None]:
         """Loads sealed rows for the next command's ids, and forgets those of the command before. No command may be
         applied between two slices.
 
-        reversed_ids: those among them of transactions whose legs are needed too.
+        refunded_ids: the transfers that it reverses. One may be left out if it is in memory and is no reversal.
+        reversed_ids: those among the ids of transactions whose legs are needed too.
         """
         books, transfers = self._books, self._books.transfers
-        if self._recalled or transfers.recalled_newest:
+        if self._recalled or transfers.recalled or transfers.recalled_newest:
             self._forget_recalled()
-        suspects = yield from self._sealed.may_contain(ids, segments=transfers.base_segment)
-        if not suspects:
-            return
+        transfers.reversed_amounts.trim_taken_back(transfers.firsts[0])
+        if suspects := (yield from self._sealed.may_contain(ids, segments=transfers.base_segment)):
+            yield from self._recall_named(suspects, reversed_ids)
+        refunded = (
+            (yield from self._recall_ancestors(refunded_ids, reversed_ids)) if refunded_ids or reversed_ids else []
+        )
+        if books.forgets and (rows := [*transfers.recalled.values(), *transfers.recalled_newest.values()]):
+            yield from self._recall_outcomes(rows)
+        amounts = transfers.reversed_amounts
+        for row in refunded:
+            if row not in amounts.taken_back and amounts.of(row):
+                amounts.taken_back[row] = yield from RefundReader(books, self._sealed).taken_back(row)
+
+    def _recall_named(self, suspects: list[str], reversed_ids: Sequence[str]) -> Slices[None]:
+        books, transfers = self._books, self._books.transfers
         self._recalled = yield from self._find_suspects(suspects)
         for id_, found in self._recalled.items():
             if isinstance(found, Movement):
@@ -124,8 +139,22 @@ class History:
         if books.uses_cards:
             named = chain(filter(None, map(transfers.find, suspects)), *transfers.recalled_legs.values())
             transfers.recalled_newest.update((yield from self.last_successors(named)))
-        if books.forgets and (rows := [*transfers.recalled.values(), *transfers.recalled_newest.values()]):
-            yield from self._recall_outcomes(rows)
+
+    def _recall_ancestors(self, refunded_ids: Sequence[str], reversed_ids: Sequence[str]) -> Slices[list[int]]:
+        """Load what Movements.ancestors needs. Return the rows of dropped blocks whose net refund may change."""
+        transfers, old = self._books.transfers, list[int]()
+        level = list(filter(None, map(transfers.find, dict.fromkeys(refunded_ids))))
+        for named in filter(None, map(transfers.find, dict.fromkeys(reversed_ids))):
+            level += transfers.legs_of(named) if named.flags == NOTE else []
+        for levels_left in reversed(range(LEVELS_MAX)):
+            old += [one.row for one in level if one.row < transfers.firsts[0]]
+            ids = list(dict.fromkeys(one.target_id for one in level if one.flags & REVERSAL))
+            if not ids or not levels_left:
+                break
+            yield
+            level = list(filter(None, (yield from self.lookup(ids))))
+            transfers.recalled.update((one.id, one) for one in level if one.id not in transfers.rows)
+        return old
 
     def _forget_recalled(self) -> None:
         books, transfers = self._books, self._books.transfers
@@ -368,3 +397,17 @@ def ids_named_by(command: Command) -> Sequence[str]:
     wholes = (request.events for request in requests if isinstance(request, CreateTransactions))
     of_transactions = chain.from_iterable(map(create_transactions.ids_named_by, chain.from_iterable(wholes)))
     return list(filter(None, chain(map(_id_of, events), map(_target_id_of, events), of_transactions, others)))
+
+
+def ids_reversed_by(command: Command) -> tuple[list[str], list[str]]:
+    """Return the ids of the transfers, and those of the transactions, that the command reverses."""
+    steps = [step for request in command.requests if isinstance(request, Replay) for step in request.steps]
+    events = [event for step in steps for event in step.transfers]
+    transactions = list[str]()
+    for request in command.requests:
+        if isinstance(request, CreateTransfers):
+            events += request.events
+        elif isinstance(request, CreateTransactions):
+            events += [leg for whole in request.events for leg in whole.legs]
+            transactions += [whole.reverses for whole in request.events if whole.reverses]
+    return [event.target_id for event in events if event.flags & REVERSAL], transactions

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raftpay.ledger.query.history import History
+from raftpay.ledger.query.refunds import RefundReader
 from raftpay.ledger.records import PendingStatus, TransferRecord
 from raftpay.ledger.row import Cells, Movement
 from raftpay.ledger.slices import Slices
@@ -48,22 +49,32 @@ class Progress:
     def complete(self, rows: Sequence[Movement], records: dict[str, TransferRecord]) -> Slices[None]:
         """Adds to the records of these rows, which are by id, what has become of each as of the first slice."""
         transfers, holds, old = self._books.transfers, list[Movement](), dict[int, str]()
-        end = transfers.firsts[0] if self._books.forgets else 0
+        amounts, end = transfers.reversed_amounts, transfers.firsts[0]
         for row in rows:
             if row.flags & PENDING:
                 holds.append(row)
             elif not row.flags & VOID:
-                if refunded := transfers.reversed_amounts.in_memory(row.row):
+                if refunded := amounts.in_memory(row.row) - amounts.taken_back.get(row.row, 0):
                     records[row.id] = replace(records[row.id], refunded=refunded)
                 if row.row < end:
                     old[row.row] = row.id
+        # Commands may be applied from the next slice on, so whatever they can change is read now.
+        unknown = [row for row in old if row not in amounts.taken_back]
+        reader = RefundReader(self._books, self._all.sealed) if unknown else None
+        changes, forgets = amounts.taken_back_changes, self._books.forgets
         if holds:
             for id_, state in (yield from self._states(holds)).items():
                 records[id_] = state.told_in(records[id_])
-        if old:
+        if old and forgets:
             for number, reversals in (yield from self._all.targeting(list(old), end=end)).items():
                 record = records[old[number]]
                 records[record.id] = replace(record, refunded=(record.refunded or 0) + reversals.amount)
+        for number in unknown:
+            record = records[old[number]]
+            if reader and record.refunded:
+                taken_back = yield from reader.taken_back(number)
+                amounts.cache_taken_back(number, taken_back, changes=changes)
+                records[record.id] = replace(record, refunded=record.refunded - taken_back)
 
     def _states(self, holds: Sequence[Movement]) -> Slices[dict[str, HoldState]]:
         """Only the first slice looks at open holds. What has ended by then never changes."""

@@ -136,10 +136,7 @@ class TransactionCreator:
         transfers, note = self._transfers, self._transfers.find(transaction_id)
         if note is None or note.flags != NOTE:
             return []
-        if note.row < transfers.firsts[0]:
-            legs = transfers.recalled_legs[note.id]
-        else:
-            legs = [transfers.movement(row) for row in range(note.link, note.row)]
+        legs = transfers.legs_of(note)
         return legs if any(is_visible(self._books, leg) for leg in legs) else []
 
     def _check(self, condition: Condition) -> CreateTransferResult:

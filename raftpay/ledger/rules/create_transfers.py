@@ -11,8 +11,14 @@ A logged command keeps its meaning for ever, so version 1 commands follow the ve
 3. an overflow does not spend the transfer's id, although the same transfer could succeed once pending sums fall.
 
 Version 4 adds metadata, MAKER_ONLY and the rules of permissions.py. Version 5 adds value dates and the CARD_FLAGS.
+
+Version 6 changes three rules:
+1. what is left to refund of a transfer is its amount less its net refund (tables/reversed_amounts.py);
+2. a reversal may not have a value date before the day on which its target counts;
+3. an open hold keeps an account from being closed permanently even if it reserves nothing.
 """
 
+from itertools import islice
 from typing import Final
 
 from msgspec import structs
@@ -45,6 +51,7 @@ from raftpay.ledger.types import (
     CALLERS_VERSION,
     CARDS_VERSION,
     COMMAND_VERSION,
+    NET_REFUNDS_VERSION,
     TIME_MAX,
     Transfer,
     TransferFlag,
@@ -129,7 +136,12 @@ class TransferCreator:
         day, calendar = day_number(event.value_date), self._books.calendar
         if not 0 < day <= min(DAY_MAX, calendar.day_of(event.timestamp if event.flags & IMPORTED else time)):
             return CreateTransferResult.VALUE_DATE_OUT_OF_RANGE
-        return CreateTransferResult.PERIOD_CLOSED if day <= calendar.closed else CREATED
+        if day <= calendar.closed:
+            return CreateTransferResult.PERIOD_CLOSED
+        target = self._target(event) if event.flags & REVERSAL and self.version >= NET_REFUNDS_VERSION else None
+        if target is not None and day < calendar.value_day(target.value_date, target.timestamp):
+            return CreateTransferResult.VALUE_DATE_OUT_OF_RANGE
+        return CREATED
 
     def _discreet(self, event: Transfer, result: CreateTransferResult) -> CreateTransferResult:
         """The result as a limited caller may know it."""
@@ -207,7 +219,8 @@ class TransferCreator:
     def _has_amount(self, event: Transfer, found: Movement) -> bool:
         """Whether the event asks for the amount that moved, including amounts that the ledger chose."""
         if event.flags & TAKE_REST:
-            # If something is left to send back, the id was that of a partial refund.
+            # If something is left to send back, the id was that of a partial refund. Refunds that were reversed since
+            # still count here, so that the answer to a retry never changes.
             is_partial = (
                 found.flags & REVERSAL and self._transfers.reversed_amounts.of(found.link) < found.target_amount
             )
@@ -342,7 +355,8 @@ class TransferCreator:
         for flag, row, change in ((CLOSING_DEBIT, hold.debit, -amount), (CLOSING_CREDIT, hold.credit, amount)):
             left = accounts.credits_posted[row] - accounts.debits_posted[row] + change
             held = accounts.debits_pending[row] + accounts.credits_pending[row] - hold.amount
-            if hold.flags & flag and (left or held):
+            empty_holds = self._books.pendings.empty_holds.get(row, 0) - (hold.amount == 0)
+            if hold.flags & flag and (left or held or (empty_holds and self.version >= NET_REFUNDS_VERSION)):
                 return CreateTransferResult.ACCOUNT_NOT_EMPTY
         return CREATED
 
@@ -409,9 +423,9 @@ class TransferCreator:
             return CreateTransferResult.REVERSED_TRANSFER_NOT_POSTED
         if not self._may_target(event, target):
             return CreateTransferResult.TARGET_NOT_PERMITTED
-        left = target.amount - transfers.reversed_amounts.of(target.row)
+        left = self._left_to_refund(target)
         amount = left if event.flags & TAKE_REST else target.amount if event.amount is None else event.amount
-        if amount > left or (event.flags & TAKE_REST and not left):
+        if amount > left or (event.flags & TAKE_REST and not left) or self._exceeds_an_ancestor(target, amount):
             return CreateTransferResult.EXCEEDS_REVERSIBLE_AMOUNT
         if event.flags & IMPORTED and self._regresses(event):
             return CreateTransferResult.IMPORTED_EVENT_TIMESTAMP_MUST_NOT_REGRESS
@@ -422,7 +436,21 @@ class TransferCreator:
         if result:
             return result
         self._enter(event, time, target, amount=amount)
+        if amount and transfers.reversed_amounts.of(target.row) > target.amount:
+            self._books.require_version(NET_REFUNDS_VERSION)
         return CREATED
+
+    def _left_to_refund(self, target: Movement) -> int:
+        amounts = self._transfers.reversed_amounts
+        refunded = amounts.net(target.row) if self.version >= NET_REFUNDS_VERSION else amounts.of(target.row)
+        return max(0, target.amount - refunded)
+
+    def _exceeds_an_ancestor(self, target: Movement, amount: int) -> bool:
+        """Whether the reversal would restore a refund whose place another refund has taken since."""
+        if self.version < NET_REFUNDS_VERSION:
+            return False
+        refunded_again = islice(self._transfers.ancestors(target), 1, None, 2)
+        return any(amount > self._left_to_refund(ancestor) for ancestor in refunded_again)
 
     # Checks that all kinds share.
 

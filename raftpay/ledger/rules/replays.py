@@ -10,7 +10,8 @@ reconcile/replaying.py plans the steps, and ledger.py calls this. Every step obe
 5. A note or an act keeps its old time, by which a later plan recognises it.
 6. Notes have no ids, so a replay does nothing if another has taken effect since it was planned.
 7. A transfer without a value date gets the day of its first booking, unless it is booked on that day again. A value
-   date in a period that has been closed since is dropped, so the transfer counts today.
+   date in a period that has been closed since is dropped, so the transfer counts today. Since version 6, so is that of
+   a reversal whose target now counts on a later day.
 """
 
 from collections.abc import Sequence
@@ -63,12 +64,12 @@ _LAST_REPLAY: Final = "recovery/replayed"
 _ACT_LENGTH_MAX: Final = 1024
 
 
-def replay(books: Books, asked: Replay, time: int) -> list[int]:
+def replay(books: Books, asked: Replay, time: int, version: int) -> list[int]:
     """Returns a result for each timestamp that it uses. All are 0 but the first of the step at which it stopped."""
     results = [0] * asked.weight
     if int(books.settings.values.get(_LAST_REPLAY, b"0")) > asked.planned_at:
         return [STALE] * len(results)
-    replayer, used = _Replayer(books), 0
+    replayer, used = _Replayer(books, version), 0
     for step in asked.steps:
         if result := replayer.take(step, time + used):
             results[used] = int(result)
@@ -110,9 +111,10 @@ def _comes_back(change: SetSetting) -> bool:
 
 
 class _Replayer:
-    def __init__(self, books: Books) -> None:
+    def __init__(self, books: Books, version: int) -> None:
         self._books = books
         self._accounts, self._transfers = _Accounts(books), _Transfers(books)
+        self._transfers.version = version
         self._transactions = _Transactions(books, self._transfers)
 
     def take(self, step: Step, time: int) -> int:

@@ -51,7 +51,7 @@ from raftpay.ledger.tables.books import Books, Switch
 from raftpay.ledger.tables.id_rows import remember
 from raftpay.ledger.tables.pendings import EXPIRED, NANOSECONDS, PENDING_OPEN
 from raftpay.ledger.tables.totals import trial_balance
-from raftpay.ledger.transfers import PENDING, Block
+from raftpay.ledger.transfers import PENDING, REVERSAL, Block
 
 # For the lowest byte of flags.
 _IS_PENDING: Final = bytes(byte & PENDING for byte in range(256))
@@ -167,6 +167,8 @@ class _Loading:
         self._number_transfers()
         if books.uses_cards:
             self._number_successors()
+        self._count_empty_holds()
+        self._count_refunds_taken_back()
         self._check_cuts()
         cuts = self._replay()
         for line in at_once(trial_balance(books.accounts, books.transfers)):
@@ -243,6 +245,24 @@ class _Loading:
         for rows, cells in tables:
             for place in compress(range(len(rows)), map(is_successor, cells.flags)):
                 self._books.transfers.newest[hold_id(cells.ids[place])] = rows[place]
+
+    def _count_empty_holds(self) -> None:
+        pendings = self._books.pendings
+        for cells in (*(kept.cells for kept in self._remains), *(b for b in self._blocks if b.pending_rows)):
+            if 0 in cells.amounts:
+                rows = zip(cells.debits, cells.credits, cells.amounts, strict=True)
+                for debit, credit, amount in compress(rows, pendings.open_among(cells)):
+                    if not amount:
+                        pendings.count_empty_hold(debit, credit, 1)
+
+    def _count_refunds_taken_back(self) -> None:
+        """Count them for the rows in memory. All reversals of such a row are later, so they are in memory too."""
+        transfers, reversals = self._books.transfers, set[int]()
+        for block in self._blocks:
+            for offset in block.offsets_with(REVERSAL):
+                if block.links[offset] in reversals:
+                    transfers.note_taken_back(transfers.movement(block.links[offset]), block.amounts[offset])
+                reversals.add(block.first + offset)
 
     def _check_accounts_of_transfers(self) -> None:
         size = len(self._books.accounts)

@@ -41,6 +41,7 @@ CLOSING_CREDIT: Final = int(TransferFlag.CLOSING_CREDIT)
 IMPORTED: Final = int(TransferFlag.IMPORTED)
 CLOSING: Final = CLOSING_DEBIT | CLOSING_CREDIT
 _USES_CARDS: Final = "ledger/cards"
+_VERSION_MIN: Final = "ledger/version_min"
 
 # The event behind an expiry row: no id, no reference, and no client sent it.
 _EXPIRY_EVENT: Final = Transfer("", "", "", None, flags=EXPIRY)
@@ -126,6 +127,16 @@ class Books:
         if not self.uses_cards:
             self.settings.put(_USES_CARDS, b"yes")
 
+    @property
+    def required_version(self) -> int:
+        """The highest version that was passed to `require_version`, or 0."""
+        return int(self.settings.values.get(_VERSION_MIN, 0))
+
+    def require_version(self, version: int) -> None:
+        """Record that the rules of older command versions would misread this state. A rollback does not undo it."""
+        if version > self.required_version:
+            self.settings.put(_VERSION_MIN, b"%d" % version)
+
     def open_account(self, event: Account, created_at: int) -> None:
         first_row = 0 if self.switch is None else len(self.transfers)
         self.accounts.add(event, created_at, caller=self.caller, first_row=first_row)
@@ -172,6 +183,8 @@ class Books:
                 target_id, target_amount = target.id, target.amount
             link = self._note_kind(row, flags, amount, expires_at or deadline(timestamp, event.timeout_s), target)
             self._move(debit, credit, balance_change(flags, amount, target_amount))
+            if step := _change_in_empty_holds(flags, amount, target_amount):
+                self.pendings.count_empty_hold(debit, credit, step)
         else:
             accounts.debits_posted[debit] += amount
             accounts.credits_posted[credit] += amount
@@ -256,6 +269,7 @@ class Books:
         assert target is not None
         if flags & REVERSAL:
             transfers.reversed_amounts.add(target.row, amount)
+            transfers.note_taken_back(target, amount)
         else:
             self.pendings.end(target.link, status_after(flags))
             transfers.note_ended(target, 1)
@@ -295,12 +309,17 @@ class Books:
         pending, posted = balance_change(flags, movement.amount, movement.target_amount)
         self._move(debit, credit, (-pending, -posted))
         self.volume -= movement.amount
+        if step := _change_in_empty_holds(flags, movement.amount, movement.target_amount):
+            self.pendings.count_empty_hold(debit, credit, -step)
         if flags & PENDING:
             self.pendings.take_back_open(movement)
             if is_successor(flags):
                 self._take_back_successor(hold_id(movement.id), transfers.movement(row - 1))
         elif flags & REVERSAL:
             transfers.reversed_amounts.add(movement.link, -movement.amount)
+            target = transfers.find(movement.target_id)
+            assert target is not None, "its target was found in this command"
+            transfers.note_taken_back(target, -movement.amount)
         elif flags & (POST | VOID):
             self._take_back_settlement(movement)
         transfers.pop()
@@ -333,3 +352,10 @@ class Books:
         self.enter(
             _EXPIRY_EVENT, debit=hold.debit, credit=hold.credit, amount=hold.amount, timestamp=time, code=0, target=hold
         )
+
+
+def _change_in_empty_holds(flags: int, amount: int, reserved: int) -> int:
+    """Return 1 if the row opens a hold of amount 0, -1 if it ends one, and otherwise 0."""
+    if flags & PENDING:
+        return 0 if amount else 1
+    return -1 if flags & (POST | VOID | EXPIRY) and not reserved else 0

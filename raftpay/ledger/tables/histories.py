@@ -52,7 +52,8 @@ class Histories:
         self.rows.append(array("q"))
 
     def take_back_account(self) -> None:
-        assert not self.rows.pop()
+        rows = self.rows.pop()
+        assert not rows
 
     def add(self, row: int, *, debit: int, credit: int) -> None:
         """Records a movement between two accounts, after their balances have changed."""

@@ -12,8 +12,8 @@ from raftpay.ledger.row import Movement
 from raftpay.ledger.successors import hold_id
 from raftpay.ledger.tables.id_rows import id_rows
 from raftpay.ledger.tables.remains import Remains
-from raftpay.ledger.tables.reversed_amounts import ReversedAmounts
-from raftpay.ledger.transfers import PENDING, Block
+from raftpay.ledger.tables.reversed_amounts import LEVELS_MAX, ReversedAmounts
+from raftpay.ledger.transfers import PENDING, REVERSAL, Block
 
 
 class _Ids:
@@ -156,6 +156,30 @@ class Movements:
     def target(self, target_id: str) -> Movement | None:
         """The row on which a request with this target_id acts."""
         return self.newest_successor(target_id) or self.recalled_newest.get(target_id) or self.find(target_id)
+
+    def legs_of(self, note: Movement) -> list[Movement]:
+        """Return the legs of a transaction that the current command reverses."""
+        if note.row < self.firsts[0]:
+            return self.recalled_legs[note.id]
+        return [self.movement(row) for row in range(note.link, note.row)]
+
+    def ancestors(self, row: Movement) -> Iterator[Movement]:
+        """Yield the transfer that the row reverses, the one that this reverses, and so on.
+
+        A reversal of the row changes the net refunds of exactly these. They are all at hand if the current command
+        reverses the row. Otherwise the sequence ends at the first one that has left memory.
+        """
+        for _ in range(LEVELS_MAX - 1):
+            if not row.flags & REVERSAL or (target := self.find(row.target_id)) is None:
+                return
+            row = target
+            yield row
+
+    def note_taken_back(self, target: Movement, amount: int) -> None:
+        """Count a reversal of the target in the net refunds of its ancestors. A negative amount rolls that back."""
+        for ancestor in self.ancestors(target):
+            self.reversed_amounts.add_taken_back(ancestor.row, amount)
+            amount = -amount
 
     def note_ended(self, pending: Movement, count: int) -> None:
         """count: 1 when the pending transfer has ended, -1 when that is rolled back."""

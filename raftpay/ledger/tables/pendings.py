@@ -105,12 +105,14 @@ class Pendings:
     deadlines: has every open slot that can expire.
     """
 
-    __slots__ = ("deadlines", "open_count", "recalled", "slots", "statuses")
+    __slots__ = ("deadlines", "empty_holds", "open_count", "recalled", "slots", "statuses")
 
     def __init__(self, first_slot: int) -> None:
         self.statuses, self.slots = array("B"), array("q", [first_slot])
         self.recalled: dict[int, int] = {}
         self.open_count = 0
+        # By account, how many of its open holds reserve 0. They appear in no balance, but they can still be raised.
+        self.empty_holds: dict[int, int] = {}
         self.deadlines = (native.applying.Deadlines if native.IS_COMPILED else Deadlines)(self.statuses, self.slots)
 
     @property
@@ -128,7 +130,8 @@ class Pendings:
 
     def take_back_open(self, pending: Movement) -> None:
         """Undoes the last open."""
-        assert self.statuses.pop() == PENDING_OPEN
+        status = self.statuses.pop()
+        assert status == PENDING_OPEN
         if pending.timeout_s:
             self.deadlines.take_back(pending.link)
         self.open_count -= 1
@@ -143,6 +146,12 @@ class Pendings:
         assert self.status(slot) in (POSTED, VOIDED)
         self.statuses[place_of(self.slots, slot)] = PENDING_OPEN
         self.open_count += 1
+
+    def count_empty_hold(self, debit: int, credit: int, step: int) -> None:
+        """Record that a hold of amount 0 between these accounts has opened (1) or ended (-1)."""
+        for account in (debit, credit):
+            if count := self.empty_holds.pop(account, 0) + step:
+                self.empty_holds[account] = count
 
     def status(self, slot: int) -> int:
         """Of a pending transfer that is in memory or recalled."""

@@ -4,6 +4,10 @@ Since command version 4 only the reversals in memory count here, and the others 
 that there is one entry per transfer ever reversed, and everything waits while an image is taken: copying a million
 entries would block the node for too long. So an image only takes references to the parts, and a part is copied before
 its first change after that.
+
+A reversal can be reversed in turn. So the *net* refund of a transfer is the sum of its reversals, less the sum of their
+reversals, plus the sum of the reversals of those, and so on. It follows from the rows alone, whichever command version
+entered them, so neither snapshots nor digests store it.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,6 +18,11 @@ from raftpay.ledger.transfers import REVERSAL, Block
 
 # Rows per part. Copying a full part takes a few tenths of a millisecond.
 _PART_ROWS: Final = 1 << 14
+# How many levels of reversals count towards a net refund, which bounds the work for one transfer. The number is odd,
+# so leaving out deeper levels can only overstate a refund, and no payment is ever refunded beyond its amount.
+LEVELS_MAX: Final = 15
+# After so many new entries in `taken_back`, those of rows that have left memory are discarded.
+_CACHED_MAX: Final = 65_536
 
 Part = dict[int, int]
 
@@ -25,18 +34,43 @@ class ReversedAmounts:
     recalled: row -> what the reversals in dropped blocks have sent back, for rows that the current command names.
     """
 
-    __slots__ = ("_parts", "_shared", "recalled")
+    __slots__ = ("_parts", "_shared", "_trim_at", "recalled", "taken_back", "taken_back_changes")
 
     def __init__(self) -> None:
         self._parts: dict[int, Part] = {}
         self._shared: set[int] = set()
         self.recalled: dict[int, int] = {}
+        # By row, the sum of its reversals less its net refund. A missing row has 0 if it is in memory or recalled.
+        # For other rows this is a cache, which every new reversal keeps up to date.
+        self.taken_back: dict[int, int] = {}
+        # A reader compares this count to learn whether an amount that it has read in slices is still current.
+        self.taken_back_changes = 0
+        self._trim_at = _CACHED_MAX
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
         return pairs_of(list(self._parts.values()))
 
     def of(self, row: int) -> int:
         return self.in_memory(row) + self.recalled.get(row, 0)
+
+    def net(self, row: int) -> int:
+        """Return the net refund of a row that is in memory or recalled."""
+        return self.of(row) - self.taken_back.get(row, 0)
+
+    def add_taken_back(self, row: int, amount: int) -> None:
+        self.taken_back[row] = self.taken_back.get(row, 0) + amount
+        self.taken_back_changes += 1
+
+    def cache_taken_back(self, row: int, amount: int, *, changes: int) -> None:
+        """Keep an amount that was read when `taken_back_changes` was `changes`, if it is current and there is room."""
+        if changes == self.taken_back_changes and len(self.taken_back) < self._trim_at:
+            self.taken_back[row] = amount
+
+    def trim_taken_back(self, first_in_memory: int) -> None:
+        """Empty the cache if it is full. No rows may be recalled at that moment."""
+        if len(self.taken_back) >= self._trim_at:
+            self.taken_back = {row: amount for row, amount in self.taken_back.items() if row >= first_in_memory}
+            self._trim_at = len(self.taken_back) + _CACHED_MAX
 
     def in_memory(self, row: int) -> int:
         part = self._parts.get(row // _PART_ROWS)
