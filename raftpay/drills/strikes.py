@@ -209,5 +209,6 @@ class Strikes:
 
     def _filler(self, name: str) -> Path:
         disk = self._cluster.config.node(name).data.parent
-        assert disk.is_mount(), f"{disk} is not a file system of the drill's"
+        if not disk.is_mount():
+            raise AssertionError(f"{disk} is not a file system of the drill's")
         return disk / "filler"

@@ -129,7 +129,8 @@ def packed_deltas(const Cell[::1] cells not None):
                 deltas[place] = <Cell>(<uint64>cells[first + place + 1] - <uint64>cells[first + place])
             to = _put_block(to, deltas, min(BLOCK, count - first))
             first += BLOCK
-    assert to != NULL, "packed numbers differ from those given: this machine's memory or processor fails"
+    if to == NULL:
+        raise AssertionError("packed numbers differ from those given: this machine's memory or processor fails")
     PyByteArray_Resize(packed, to - start)
     return packed
 

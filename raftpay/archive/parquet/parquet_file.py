@@ -118,7 +118,8 @@ def _page_of_texts(lengths: Numbers, utf8: bytes | memoryview, extremes: tuple[b
     for at in range(0, len(utf8), 1 << 20):
         cells += utf8[at : at + (1 << 20)]
     data = zstd.compress(cells, _ZSTD_LEVEL)
-    assert _unpacks_to(data, cells), "compressed texts differ from those given: this machine's memory fails"
+    if not _unpacks_to(data, cells):
+        raise AssertionError("compressed texts differ from those given: this machine's memory fails")
     head = _page_head(_TextColumn.encoding, len(lengths), len(cells), len(data))
     return _Page(head + data, len(lengths), len(head) + len(cells), *extremes)
 
