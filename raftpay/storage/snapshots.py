@@ -10,6 +10,9 @@ of everything. The rules:
    whether the journal still reaches back to the previous one (raft/catch_up.py). Never start from an empty state
    instead.
 3. Long work is a series of steps (a generator), so that a thread can run it, or a simulation step by step.
+4. After a failed fsync the kernel may keep serving pages that it will never write, and report success the next time.
+   So a fetched file whose fsync fails is removed. One that an earlier process has left is written again before it is
+   synced, because that process may have been unable to remove it.
 """
 
 import hashlib
@@ -95,6 +98,7 @@ class SnapshotStore:
     """The snapshots of one data directory. Opened by `SnapshotStore.open`.
 
     newest, previous: verified, None if there is none. damaged: those found corrupt, with the reason.
+    suspect_parts: the fetched files whose fsync may have failed before (rule 4).
     """
 
     disk: Disk
@@ -102,6 +106,7 @@ class SnapshotStore:
     newest: SnapshotInfo | None = None
     previous: SnapshotInfo | None = None
     damaged: list[tuple[str, str]] = field(default_factory=list)
+    suspect_parts: set[str] = field(default_factory=set)
 
     @classmethod
     def open(cls, disk: Disk, cluster_id: str) -> Self:
@@ -114,6 +119,7 @@ class SnapshotStore:
         for name in names:
             if name.endswith(".tmp"):
                 disk.remove(name)
+        store.suspect_parts = {name for name in names if name.endswith(_PART_SUFFIX)}
         # A killed process may have renamed files without syncing the folder; from now on we rely on them.
         disk.fsync_folder(FOLDER)
         for name in sorted((name for name in names if name.endswith(".snap")), reverse=True):
@@ -160,11 +166,7 @@ class SnapshotStore:
 
     def receive(self, part: str, index: int, term: int, written: Written) -> Steps:
         """Turn a completely fetched file into a snapshot. CorruptionError: it is not one, and was removed."""
-        file = self.disk.open(part)
-        try:
-            file.fdatasync()
-        finally:
-            file.close()
+        yield from self._sync_part(part)
         yield
         try:
             checked = Written()
@@ -185,9 +187,9 @@ class SnapshotStore:
 
         CorruptionError: it differs or cannot be read back, and was removed, so that it is fetched again.
         """
+        yield from self._sync_part(part)
         file = self.disk.open(part)
         try:
-            file.fdatasync()
             if not (yield from _is_file(file, wanted)):
                 raise CorruptionError(f"{wanted.name}: the fetched file differs from what the peer had announced")
         except CorruptionError:
@@ -197,6 +199,23 @@ class SnapshotStore:
             file.close()
         self.disk.make_folder(wanted.name.rpartition("/")[0])
         put_in_place(self.disk, part, wanted.name)
+
+    def _sync_part(self, part: str) -> Steps:
+        """Make a fetched file durable, or remove it and raise StorageError (rule 4)."""
+        file = self.disk.open(part)
+        try:
+            if part in self.suspect_parts:
+                for offset in range(0, file.size(), BLOCK_BYTES_MAX):
+                    file.pwrite(file.pread(BLOCK_BYTES_MAX, offset), offset)
+                    yield
+            file.fdatasync()
+        except StorageError:
+            self.suspect_parts.add(part)
+            self.forget([part])
+            raise
+        finally:
+            file.close()
+        self.suspect_parts.discard(part)
 
     def adopt(self, info: SnapshotInfo) -> list[str]:
         """Make a verified snapshot the newest. Returns obsolete files, to be removed with `forget`.

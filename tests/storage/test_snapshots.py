@@ -2,11 +2,20 @@
 
 import hashlib
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from raftpay.errors import CorruptionError, DataDirectoryError, DiskFullError, FormatVersionError, UnreadableError
-from raftpay.storage.files import write_file
+from raftpay.errors import (
+    CorruptionError,
+    DataDirectoryError,
+    DiskFullError,
+    FormatVersionError,
+    StorageError,
+    UnreadableError,
+)
+from raftpay.storage.disk import RealDisk, RealFile
+from raftpay.storage.files import read_whole, write_file
 from raftpay.storage.records import cluster_hash
 from raftpay.storage.sim_disk import PowerLossError, SimDisk
 from raftpay.storage.snapshots import (
@@ -261,6 +270,38 @@ def test_a_fetched_file_that_cannot_be_read_back_is_removed_and_so_fetched_anew(
         finish(store.receive_file(part, wanted))
 
     assert not disk.exists(part)
+
+
+def receiving(store: SnapshotStore, info: SnapshotInfo, kind: str) -> Iterator[None]:
+    if kind == "snapshot":
+        return store.receive(part_name(info.digest), info.index, info.term, Written())
+    return store.receive_file(part_name(info.digest), StateFile("archive/1.parquet", info.size_bytes, info.digest))
+
+
+@pytest.mark.parametrize("kind", ["snapshot", "history"])
+@pytest.mark.parametrize("error", [StorageError, DiskFullError])
+def test_a_fetched_file_whose_fsync_fails_is_removed(kind: str, error: type[StorageError]) -> None:
+    source, store = reopened(SimDisk(1)), reopened(disk := SimDisk(2))
+    fetched(store, source, info := make(source, 9))
+    disk.interrupt(0, error("the fsync failed"))
+
+    with pytest.raises(error, match="the fsync failed"):
+        finish(receiving(store, info, kind))
+
+    assert store.parts() == []
+
+
+@pytest.mark.parametrize("kind", ["snapshot", "history"])
+def test_a_file_that_an_earlier_process_fetched_is_written_again(kind: str, tmp_path: Path) -> None:
+    source, disk = reopened(SimDisk(1)), RealDisk(tmp_path)
+    info = make(source, 9)
+    (tmp_path / FOLDER).mkdir()
+    (tmp_path / part_name(info.digest)).write_bytes(read_whole(source.disk, info.name))
+    before = RealFile.written_bytes
+
+    finish(receiving(SnapshotStore.open(disk, CLUSTER), info, kind))
+
+    assert RealFile.written_bytes - before >= info.size_bytes
 
 
 def test_lists_are_fetched_first_and_then_all_files_in_their_order() -> None:
