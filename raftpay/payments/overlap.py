@@ -7,6 +7,9 @@ chance. A file is related to this one, and a person is asked, if:
 2. more than a few matches also agree in their reference, or in having none; or
 3. one match agrees in a telling reference: one with a digit, or one that no other line has.
 
+But two files are not related if their names have different dates, and the matching lines of each have its own date in
+their references. That is how a script pays the same wages every day.
+
 Sketches select the related files. The ledger then says exactly what those have paid.
 """
 
@@ -23,6 +26,7 @@ from raftpay.errors import ConfigError
 from raftpay.ledger import Transfer, TransferRecord
 from raftpay.payments import csv_out
 from raftpay.payments.choice import Choice
+from raftpay.payments.dates import dates_in
 from raftpay.payments.earlier import SHOWN_MAX, words
 from raftpay.payments.kept import Checked
 from raftpay.payments.options import PayOptions
@@ -109,6 +113,9 @@ class Comparison:
         files = [file for file in self._recent.files.values() if self._concerns(file.run)]
         self._shared = self._checked.sketch.shared_with(file.sketch for file in files)
         related = await self._related(files) if self._shared else []
+        other_days = {each.file.run.family for each in related if await self._is_for_another_day(each.file)}
+        if other_days:
+            related = await self._related([file for file in files if file.run.family not in other_days])
         if not related:
             return Overlap()
         # In a temporary file, because the payments may not fit into memory.
@@ -147,6 +154,29 @@ class Comparison:
             return not self._run.name or other.is_named(self._run.name)
         was_compared = self._last.content == self._run.content and other.begun_at < self._last.begun_at
         return other.family != self._run.family and not was_compared
+
+    async def _is_for_another_day(self, other: File) -> bool:
+        own_dates, their_dates = dates_in(self._run.file), dates_in(other.run.file)
+        # A file that has taken over from this one pays its lines, whatever their dates.
+        if not own_dates or not their_dates or own_dates & their_dates or (self._last and self._last.replaced_at):
+            return False
+        shared = self._checked.sketch.shared_with([other.sketch])
+        async for line in self._lines():
+            dates = dates_in(line.payment.reference)
+            if dates & their_dates or (line.key in shared and not dates & own_dates):
+                return False
+        versions, is_dated = await self._recent.versions(other.run), False
+        tags = set(self._checked.sketch.count(shared)[1])
+        # The ledger cannot show the lines that the other file has yet to pay, but its sketch shows identical ones.
+        if not versions[-1].done_at and not tags.isdisjoint(other.sketch.count(shared)[1]):
+            return False
+        async for payments in self._recent.payments(versions):
+            for payment, key in zip(payments, Sketch().add(payments).keys, strict=True):
+                dates = dates_in(payment.reference)
+                if dates & own_dates or (key in shared and not dates & their_dates):
+                    return False
+                is_dated |= key in shared
+        return is_dated
 
     async def _related(self, files: Sequence[File]) -> list[_Related]:
         own = await self._new_lines()

@@ -85,6 +85,41 @@ def test_new_ids_and_next_week_need_no_answer(office):
     assert pay(office, "next", bills(1, 4, "next week")) == 0
 
 
+@pytest.mark.parametrize(
+    ("name", "reference"),
+    [("2026-03-0{}", "2026-03-0{}"), ("2026030{}", "{}.3.2026"), ("0{}-03-2026", "03/0{}/2026")],
+)
+def test_the_same_wages_are_paid_each_day_if_name_and_references_have_the_date(office, name, reference):
+    for day in (2, 3, 4):
+        assert pay(office, f"wages-{name.format(day)}", bills(1, 4, f"Wage {reference.format(day)}")) == 0
+    assert len(paid(office)) == 9
+
+
+MONDAY, TUESDAY = bills(1, 4, "Wage 2026-03-02"), bills(1, 4, "Wage 2026-03-03")
+NOT_ANOTHER_DAY = {
+    "only the name has the new date": (MONDAY, "2026-03-03", bills(1, 4, "Wages")),
+    "only the references have it": (MONDAY, "2026-03-02 corrected", TUESDAY),
+    "the same date in another form": (MONDAY, "02.03.2026", bills(1, 4, "Wage 02.03.2026")),
+    "a date was added to the references": (bills(1, 4, "Wage"), "2026-03-03", TUESDAY),
+    "a line of the day before": (MONDAY, "2026-03-03", TUESDAY + bills(1, 2, "Wage 2026-03-02")),
+    "an invoice in both": (MONDAY + bills(7, 8), "2026-03-03", TUESDAY + bills(7, 8)),
+    "a line that was paid ahead": (MONDAY + bills(1, 2, "Wage 2026-03-03"), "2026-03-03", TUESDAY),
+}
+
+
+@pytest.mark.parametrize(("before", "name", "lines"), NOT_ANOTHER_DAY.values(), ids=NOT_ANOTHER_DAY)
+def test_a_date_does_not_hide_a_copy(office, before, name, lines):
+    assert [pay(office, "2026-03-02", before), pay(office, name, lines)] == [0, 2]
+    assert "shares payments with 2026-03-02.csv" in office.said
+
+
+def test_the_next_day_leaves_an_interrupted_file_to_be_finished(office):
+    interrupt(office, "2026-03-02", MONDAY)
+
+    assert [pay(office, "2026-03-03", TUESDAY), pay(office, "2026-03-02")] == [0, 0]
+    assert paid(office) == [1, 1, 2, 2, 3, 3]
+
+
 def test_a_copy_under_the_same_run_is_asked_about(office):
     pay(office, "wages", bills(1, 4, "Decmber"), "--run", "12")
 
