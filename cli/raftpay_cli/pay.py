@@ -16,11 +16,10 @@ from click.core import ParameterSource
 
 from raftpay import money
 from raftpay.errors import ConfigError
-from raftpay.money.units import Units
 from raftpay.payments import Layout, Noun, PayOptions, PayRun, Summary, check_file, read_profile
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.options import BATCH_DEFAULT, PATIENCE_DEFAULT_S
-from raftpay.payments.run import try_units
+from raftpay.payments.run import try_units_and_clock
 from raftpay_cli.command import Command, Duration, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.interrupts import stopping
@@ -214,7 +213,7 @@ def _exponent(text: str) -> tuple[str, int]:
 
 def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) -> int:
     if given["check"]:
-        options = options.with_units(_units_at_hand(settings, options))
+        options = _with_units_and_clock(settings, options)
         summary = check_file(options)
         emit(
             value(options, summary, is_check=True),
@@ -235,12 +234,14 @@ def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) ->
     return code
 
 
-def _units_at_hand(settings: Settings, options: PayOptions) -> Units:
-    """--check needs no cluster, but reads amounts as a run would if one answers."""
+def _with_units_and_clock(settings: Settings, options: PayOptions) -> PayOptions:
+    """--check needs no cluster, but reads amounts and dates as a run would if one answers."""
+    found = None
     with suppress(ConfigError):
         reach = replace(options, addresses=[*settings.named_addresses().values()], certificate=settings.certificate())
-        return asyncio.run(try_units(reach)) or {}
-    return {}
+        found = asyncio.run(try_units_and_clock(reach))
+    units, clock = found or ({}, None)
+    return replace(options.with_units(units), clock=clock)
 
 
 async def _run(options: PayOptions) -> PayRun:

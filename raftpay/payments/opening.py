@@ -14,10 +14,12 @@ import msgspec
 from raftpay.client import AsyncClient
 from raftpay.errors import ConfigError, OutcomeUnknown
 from raftpay.ledger import Transfer
+from raftpay.operations import LedgerClock
 from raftpay.payments.asking import check_answer
 from raftpay.payments.choice import Choice, Version, choose
 from raftpay.payments.derived import DerivedIds, contents_of
 from raftpay.payments.earlier import Difference, Earlier, Marks
+from raftpay.payments.formats import source_of
 from raftpay.payments.formats.source import Source
 from raftpay.payments.forms import AccountForm, Form, MakeId, PaymentForm
 from raftpay.payments.identity import Fingerprint, Original
@@ -29,7 +31,7 @@ from raftpay.payments.older import OlderReleases
 from raftpay.payments.options import Noun, PayOptions
 from raftpay.payments.overlap import Comparison, Overlap
 from raftpay.payments.recent import Recent
-from raftpay.payments.register import Register, Run, moment, recorded_name
+from raftpay.payments.register import Register, Run, before_payments, moment, recorded_name
 from raftpay.payments.summary import Summary
 from raftpay.payments.zeros import check_zeros
 
@@ -85,11 +87,23 @@ async def open_file(source: Source, client: AsyncClient, on_notice: Callable[[st
         return Opened(await _check(source, form_of(source.options)), source.copy.size)
     if isinstance(source, MessageSource):
         return await _open_message(source, client)
+    if source.options.clock is None:
+        # The cluster was slow to answer, so the table's dates have only been judged by this machine's clock.
+        source_of(source.copy, replace(source.options, clock=await _clock_of(client)))
     return await _Payments(source, client, on_notice).open()
+
+
+async def _clock_of(client: AsyncClient) -> LedgerClock:
+    with before_payments():
+        return await client.clock()
 
 
 async def _open_message(source: MessageSource, client: AsyncClient) -> Opened:
     """A message has no other versions, and a record of its own instead of a run."""
+    if source.options.clock is None:
+        # The cluster is slow to answer. A first reading reports flaws at once, and gives an answer if it stays away.
+        (await _check(source, form_of(source.options))).close()
+        source.restart(await _clock_of(client))
     checked = await _check(source, form_of(source.options))
     try:
         await source.begin(client)

@@ -10,6 +10,7 @@ from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.ledger import BATCH_EVENTS_MAX
 from raftpay.money.units import Units, check_agree
+from raftpay.operations import LedgerClock
 from raftpay.payments.crew import WORKERS_MAX
 from raftpay.payments.kept import is_stream
 from raftpay.payments.layout import Layout
@@ -42,6 +43,7 @@ class PayOptions:
     is_run_empty: `run` was given, as "". is_lenient: read the file as `raftpay.ops.pay` does. Both serve programs
         written for release a4edf80.
     layout: what a table does not show about itself, such as which column is which.
+    clock: by which `check_file` judges dates; None for this machine's. A run always asks the ledger.
     """
 
     path: Path
@@ -63,6 +65,7 @@ class PayOptions:
     is_run_empty: bool = False
     is_lenient: bool = False
     layout: Layout = field(default_factory=Layout, hash=False)
+    clock: LedgerClock | None = None
 
     @property
     def run_name(self) -> str:

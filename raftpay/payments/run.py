@@ -10,6 +10,7 @@ import subprocess
 import threading
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from operator import attrgetter
 from types import FrameType
 from typing import Final
@@ -18,6 +19,7 @@ from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, ConfigError, OutcomeUnknown, Rejected
 from raftpay.ledger import TransferFlag
 from raftpay.money.units import FIXED, Units
+from raftpay.operations import LedgerClock
 from raftpay.payments.crew import TROUBLE_TOLD_EVERY_S, Crew, CrewOptions, Ending
 from raftpay.payments.formats import source_of
 from raftpay.payments.formats.source import Source
@@ -38,12 +40,12 @@ _PENDING: Final = int(TransferFlag.PENDING)
 _flags_of: Final = attrgetter("flags")
 
 
-async def try_units(options: PayOptions) -> Units | None:
+async def try_units_and_clock(options: PayOptions) -> tuple[Units, LedgerClock] | None:
     """None unless the cluster answers soon: a flawed file is reported without it, and an undeclared unit is a flaw."""
     deadline_s = min(options.deadline_s, options.patience_s, _UNITS_S_MAX)
     with suppress(ClientError):
         async with AsyncClient(options.addresses, deadline_s=deadline_s, certificate=options.certificate) as client:
-            return await client.units()
+            return await client.units(), await client.clock()
     return None
 
 
@@ -197,7 +199,9 @@ class PayRun:
         meanwhile, or workers cannot be kept alive).
         After any of these, and after any early ending, run the same file again: nothing is done twice.
         """
-        if (units := await try_units(self._options)) is not None:
+        units, clock = await try_units_and_clock(self._options) or (None, None)
+        self._options = replace(self._options, clock=clock)
+        if units is not None:
             self._options, self._knows_units = self._options.with_units(units), True
             for code, places in self._options.exponents.items():
                 if places and code not in units and code not in FIXED:

@@ -24,7 +24,7 @@ from raftpay.ledger import (
     Transfer,
 )
 from raftpay.ledger.slices import at_once
-from raftpay.operations import EpochInfo
+from raftpay.operations import EpochInfo, LedgerClock
 from raftpay.payments.register import FILES
 from raftpay.wire.rpc import RpcDecoder, RpcRequest, array_length, encode_error, encode_response
 
@@ -73,6 +73,9 @@ class ScriptedNode:
         self.are_notes_scripted = False
         # How far the ledger's time is ahead of the clock.
         self.ahead_ns = 0
+        self.offset_minutes = 0
+        # How many of the next questions for the time are refused.
+        self.clock_refusals = 0
         self._late: list[RpcRequest] = []
         self.ledger = Ledger()
         self.address = ""
@@ -161,6 +164,9 @@ class ScriptedNode:
                     if message.method == "units":
                         writer.write(encode_response(message.message_id, {}))
                         continue
+                    if message.method == "clock":
+                        writer.write(self._tell_time(message))
+                        continue
                     if message.method == "status":
                         writer.write(encode_error(message.message_id, "method_not_found", "no part of the script"))
                         continue
@@ -174,6 +180,12 @@ class ScriptedNode:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             self._note(connections=-1)
+
+    def _tell_time(self, request: RpcRequest) -> bytes:
+        if self.clock_refusals:
+            self.clock_refusals -= 1
+            return encode_error(request.message_id, "invalid", "as the script says")
+        return encode_response(request.message_id, LedgerClock(time.time_ns() + self.ahead_ns, self.offset_minutes))
 
     def _fate(self, request: RpcRequest) -> Fate:
         params = bytes(request.params)

@@ -12,6 +12,7 @@ from typing import Final
 from raftpay import money
 from raftpay.errors import ConfigError
 from raftpay.money import written
+from raftpay.payments.clock import machine_clock
 from raftpay.payments.formats import headers
 from raftpay.payments.formats.columns import Columns
 from raftpay.payments.formats.headers import key
@@ -30,10 +31,11 @@ def check_unused(columns: Columns, rows: Iterable[Record], options: PayOptions) 
     if not names or options.may_ignore_columns or options.layout.ignore_columns:
         return
     first: dict[int, str] = {}
+    today = (options.clock or machine_clock()).now.date()
     for line, cells, _, _ in rows:
         for at, name in names.items():
             cell = "".join(cells[at : at + 1]).strip()
-            if cell != first.get(at) and (why := _objection(columns, name, cell, first.setdefault(at, cell))):
+            if cell != first.get(at) and (why := _objection(columns, name, cell, first.setdefault(at, cell), today)):
                 shown = columns.names[at].strip()
                 raise ConfigError(
                     f"{options.path}, line {line}: the column {shown[:40]!r} is not read, and has {cell[:40]!r}{why}. "
@@ -42,11 +44,11 @@ def check_unused(columns: Columns, rows: Iterable[Record], options: PayOptions) 
                 )
 
 
-def _objection(columns: Columns, name: str, cell: str, first: str) -> str:
+def _objection(columns: Columns, name: str, cell: str, first: str, today: datetime.date) -> str:
     """name: the key of the column. first: its cell in the first line."""
     if cell.casefold() in headers.NOT_TO_PAY:
         return ", which speaks against paying the line"
-    if headers.PAY_DAY.search(name) and _is_to_come(cell):
+    if headers.PAY_DAY.search(name) and _is_to_come(cell, today):
         return ", but pay pays at once"
     currency = "" if "currency" in columns.places else columns.values.get("currency", columns.unit)
     if currency and cell in money.EXPONENTS and cell not in written.currencies_of(currency):
@@ -59,7 +61,7 @@ def _objection(columns: Columns, name: str, cell: str, first: str) -> str:
     return f" where the first line has {first[:40]!r}" if is_telling and key(cell) != key(first) else ""
 
 
-def _is_to_come(cell: str) -> bool:
+def _is_to_come(cell: str, today: datetime.date) -> bool:
     """With slashes, day and month may be in either order: then both must be."""
     found = _DATE(cell)
     if found is None:
@@ -67,4 +69,4 @@ def _is_to_come(cell: str) -> bool:
     one, two, three = int(found[1]), int(found[3]), int(found[4])
     year = three + 2000 * (three < 100)
     days = [(one, two, three)] if one > 31 else [(year, two, one), (year, one, two)][: 1 + (found[2] == "/")]
-    return min((day for day in days if day[1] <= 12), default=()) > datetime.datetime.now().astimezone().timetuple()[:3]
+    return min((day for day in days if day[1] <= 12), default=()) > today.timetuple()[:3]

@@ -6,14 +6,16 @@ The record is in the register (register.py), under ids that a token for the debt
     iso:ACCOUNT:DIGEST:done                            every payment has its final status; its metadata has the day
 
 A payment has one id and no next one. RJCT tells the sender to pay in another message, so it must stay true for ever.
+That is why the id of an expired payment is spent: a copy that was sent in time may still be on its way.
 """
 
+import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raftpay.client import AsyncClient
+from raftpay.client import AsyncClient, new_id
 from raftpay.errors import OutcomeUnknown, Rejected
 from raftpay.ledger import Account, CreateTransferResult, Transfer, TransferFlag, TransferQuery, TransferRecord
 from raftpay.payments.iso20022 import values
@@ -25,6 +27,11 @@ from raftpay.payments.register import CURRENCY, DAY_NS, FILES, RUNS, moment, not
 _DONE: Final = ":done"
 _DAY: Final = "execution_date"
 _R: Final = CreateTransferResult
+# The ledger remembers this as the reason why the id of an expired payment is spent. Messages have no holds, so none of
+# their payments can be refused with it otherwise.
+EXPIRED: Final = _R.PENDING_TRANSFER_NOT_FOUND
+# A batch gets this long even if a payment is about to expire. Otherwise its outcome would always be unknown.
+_ATTEMPT_S_MIN: Final = 1.0
 
 
 class Record(NamedTuple):
@@ -120,6 +127,12 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
     """
     if payments[0].target_id:
         payments = await _with_originals(client, payments, deadline_s)
+    if any(each.timestamp for each in payments):
+        left_s = await _spend_expired(client, payments, deadline_s)
+        # The client must not go on retrying past the next expiry.
+        deadline_s = min(client._deadline(deadline_s), max(left_s, _ATTEMPT_S_MIN))
+        # Expired ones are sent too. They can no longer move money, and the ledger says whether they did before.
+        payments = [replace(each, timestamp=0) for each in payments]
     outcomes = await client.create_transfers(payments, deadline_s=deadline_s)
     if outcomes.are_ok:
         return outcomes.numbers
@@ -132,6 +145,26 @@ async def send(client: AsyncClient, payments: Sequence[Transfer], *, deadline_s:
         elif outcome.result is _R.ID_ALREADY_FAILED and outcome.reason is not None:
             numbers[place] = outcome.reason
     return bytes(numbers)
+
+
+async def _spend_expired(client: AsyncClient, payments: Sequence[Transfer], deadline_s: float | None) -> float:
+    """Spend the unused ids of the payments that have expired. Returns the seconds until the next one expires.
+
+    An id is spent by asking the ledger to void a hold that does not exist, which every payer may do.
+    """
+    waiting = [each for each in payments if each.timestamp]
+    while waiting:
+        now = (await client.clock(read="linearizable", deadline_s=deadline_s)).time
+        expired = [each.id for each in waiting if each.timestamp < now]
+        if not expired:
+            return (min(each.timestamp for each in waiting) - now) / 1e9
+        voids = [Transfer(id_, "", "", None, flags=TransferFlag.VOID_PENDING, target_id=new_id()) for id_ in expired]
+        for void, outcome in zip(voids, await client.create_transfers(voids, deadline_s=deadline_s), strict=True):
+            name = outcome.result.wire_name
+            if outcome.result not in (EXPIRED, _R.ID_ALREADY_FAILED) and not name.startswith("exists"):
+                raise Rejected(f"{void.id} has expired, but the ledger cannot record that: {name}")
+        waiting = [each for each in waiting if each.timestamp >= now]
+    return math.inf
 
 
 async def _with_originals(client: AsyncClient, returns: Sequence[Transfer], deadline_s: float | None) -> list[Transfer]:

@@ -71,11 +71,11 @@ _ORDER: Final = Layout(
 _TRANSFER: Final = Layout(
     TRANSFER,
     "FIToFICstmrCdtTrf",
-    (*_HEADER, *_under("GrpHdr", "TtlIntrBkSttlmAmt", "IntrBkSttlmDt")),
+    _under("GrpHdr", "MsgId", "CreDtTm", "XpryDtTm", "NbOfTxs", "CtrlSum", "TtlIntrBkSttlmAmt", "IntrBkSttlmDt"),
     "CdtTrfTxInf",
     (
         *_under("PmtId", "InstrId", "EndToEndId", "TxId", "UETR"),
-        *("IntrBkSttlmAmt", "IntrBkSttlmDt"),
+        *("IntrBkSttlmAmt", "IntrBkSttlmDt", "SttlmTmReq/RjctTm", "AddtlDtTm/XpryDtTm"),
         *_account("DbtrAcct"),
         *agent_paths("DbtrAgt"),
         *_account("CdtrAcct"),
@@ -95,7 +95,7 @@ _RETURN: Final = Layout(
     "TxInf",
     (
         *("RtrId", "OrgnlGrpInf/OrgnlMsgId", "OrgnlInstrId", "OrgnlEndToEndId", "OrgnlTxId", "OrgnlUETR"),
-        *("RtrdIntrBkSttlmAmt", "IntrBkSttlmDt"),
+        *("RtrdIntrBkSttlmAmt", "IntrBkSttlmDt", "SttlmTmReq/RjctTm"),
         *agent_paths("InstdAgt"),
         *agent_paths("RtrChain/CdtrAgt"),
         *_under("RtrRsnInf*", "Rsn/Cd", "AddtlInf*"),

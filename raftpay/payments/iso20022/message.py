@@ -7,6 +7,8 @@ Ids derive from the message alone, so they are the same on every machine and thr
     pacs.004    return:DIGEST of the original payment and RtrId
 
 The ids inside a pain.001 identify nothing: programs repeat EndToEndIds, and draw new UETRs at each export.
+
+The transfer of a payment that can expire carries that time in `timestamp`. `booking.send` judges it and takes it out.
 """
 
 import datetime
@@ -18,10 +20,13 @@ from fractions import Fraction
 from hashlib import blake2b
 from typing import BinaryIO, Final, NamedTuple
 
+from msgspec.structs import replace
+
 from raftpay import money
 from raftpay.app.requests import transfer_of
-from raftpay.ledger import REFERENCE_LENGTH_MAX, Transfer, TransferFlag
+from raftpay.ledger import REFERENCE_LENGTH_MAX, TIME_MAX, Transfer, TransferFlag
 from raftpay.ledger.types import METADATA_VALUE_LENGTH_MAX
+from raftpay.operations import LedgerClock
 from raftpay.payments.ids import SeenIds, digest
 from raftpay.payments.iso20022 import values
 from raftpay.payments.iso20022.layouts import ORDER, REMITTANCE, RETURN, Layout
@@ -37,6 +42,10 @@ TX_PREFIX: Final = "tx:"
 _LATE_MAX: Final = datetime.timedelta(days=366)
 # German banks and their customers write this date for "as soon as possible".
 _AT_ONCE: Final = "1999-01-01"
+_EXPIRY_OF_ALL: Final = "GrpHdr/XpryDtTm"
+_EXPIRY: Final = "AddtlDtTm/XpryDtTm"
+# A time of day on the settlement date.
+_REJECT_TIME: Final = "SttlmTmReq/RjctTm"
 
 
 class Names(NamedTuple):
@@ -77,19 +86,21 @@ def message_digest(kind: str, message_id: str) -> str:
 class Message:
     """One message, read once. Its attributes are complete when `read` has ended.
 
+    clock: decides which payments are due, and gives the zone of dates.
     count: of its payments. content: their digest, which ignores formatting, dates, and the UETRs of a pain.001.
     debtors: the first DEBTORS_MAX accounts that it debits. record_ids: under which the ledger remembers its MsgId.
     day: the last execution date of a pain.001, like 2026-12-31; "" for other messages.
     returns: its first DEBTORS_MAX returns, whose debtors only the ledger knows.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, clock: LedgerClock) -> None:
+        self.clock = clock
         self.parser = Parser()
         self.debtors: dict[str, None] = {}
         self.returns: list[Transfer] = []
         self.record_ids: list[str] = []
         self.day = ""
-        self._now = datetime.datetime.now(datetime.UTC)
+        self._now, self._zone = clock.now, clock.zone
         self._created = self._now
         self._digest = ""
         self._content = blake2b(digest_size=16)
@@ -122,7 +133,7 @@ class Message:
         self._check_totals()
         if self._repeats.is_repeated():
             file.seek(0)
-            _refuse_repeated(self.layout.kind, Message()._payments(file))
+            _refuse_repeated(self.layout.kind, Message(self.clock)._payments(file))
 
     def _payments(self, file: BinaryIO) -> Iterator[tuple[Transfer, Names]]:
         for part in self.parser.parts(file):
@@ -140,7 +151,7 @@ class Message:
     def _read_header(self) -> None:
         header = self.parser.header
         self._digest = message_digest(self.layout.kind, read_id(header, "GrpHdr/MsgId", is_required=True))
-        self._created = values.read_time(header, "GrpHdr/CreDtTm")
+        self._created = values.read_time(header, "GrpHdr/CreDtTm", self._zone)
         if "GrpHdr/NbOfTxs" not in header:
             refuse("AM18", header, "GrpHdr/NbOfTxs", "the number of payments")
 
@@ -177,6 +188,8 @@ class Message:
                 self.returns.append(transfer)
         else:
             transfer, names = self._transfer(fields, amount, currency)
+        if kind != ORDER and (expires_at := self._expiry(fields)):
+            transfer = replace(transfer, timestamp=expires_at)
         for tally in (self._all, self._block):
             tally.count += 1
             tally.sums[currency] += amount
@@ -255,6 +268,18 @@ class Message:
         self.debtors[debtor] = None
         return True
 
+    def _expiry(self, fields: Fields) -> int:
+        """Return the earliest time at which the payment lapses, in nanoseconds since the epoch; 0 if it never does."""
+        header = self.parser.header
+        given = {path: part[path] for part, path in ((header, _EXPIRY_OF_ALL), (fields, _EXPIRY)) if path in part}
+        if _REJECT_TIME in fields:
+            day = fields.get("IntrBkSttlmDt") or header.get("GrpHdr/IntrBkSttlmDt") or header["GrpHdr/CreDtTm"]
+            given[_REJECT_TIME] = f"{day[: len(_AT_ONCE)]}T{fields[_REJECT_TIME]}"
+        if not given:
+            return 0
+        earliest = min(values.read_time(given, path, self._zone) for path in given)
+        return min(max(1, round(earliest.timestamp() * 1000) * 10**6), TIME_MAX)
+
     def _settlement_due(self, fields: Fields) -> str:
         if "IntrBkSttlmDt" in fields:
             return self._due(fields, "IntrBkSttlmDt")
@@ -263,7 +288,7 @@ class Message:
 
     def _due(self, fields: Fields, path: str) -> str:
         """The date if it is still to come. A past one is judged by the message's own date, so the verdict stays."""
-        time = values.read_time(fields, path)
+        time = values.read_time(fields, path, self._zone)
         if self._created - time > _LATE_MAX and not fields[path].startswith(_AT_ONCE):
             refuse("DT01", fields, path, "a date at most a year before CreDtTm")
         return fields[path][: values.ID_LENGTH_MAX] if time > self._now else ""

@@ -11,6 +11,7 @@ from raftpay.app.sending import batches
 from raftpay.client import AsyncClient
 from raftpay.errors import ClientError, Rejected
 from raftpay.ledger import CreateTransferResult, Transfer
+from raftpay.payments.clock import machine_clock
 from raftpay.payments.iso20022 import booking
 from raftpay.payments.iso20022.message import Message
 from raftpay.payments.iso20022.parsing import MessageError
@@ -43,10 +44,18 @@ async def pay_message(data: bytes, client: AsyncClient, *, deadline_s: float | N
     Raises Rejected if the client may not pay this message or the cluster cannot take it yet: nothing was sent then, but
     an earlier call may have paid it. If the ledger was restored meanwhile, the error is or is caused by BooksRestored.
     """
-    message, record, created = Message(), booking.Record(), 0
+    clock_error = None
+    try:
+        clock = await client.clock(read="linearizable", deadline_s=deadline_s)
+    except ClientError as error:
+        # Nothing is sent then, but the message is still checked and answered.
+        clock, clock_error = machine_clock(), error
+    message, record, created = Message(clock), booking.Record(), 0
     statuses = Statuses(message, io.BytesIO())
     try:
         numbers, parts = await asyncio.to_thread(_read, data, message, statuses)
+        if clock_error is not None:
+            raise clock_error
         record = await booking.begin(client, message, deadline_s=deadline_s)
         for batch in parts:
             results = await booking.send(client, batch, deadline_s=deadline_s)

@@ -8,6 +8,8 @@ from typing import BinaryIO
 from raftpay.client import AsyncClient
 from raftpay.drafts import replacing
 from raftpay.errors import ConfigError, OutcomeUnknown
+from raftpay.operations import LedgerClock
+from raftpay.payments.clock import machine_clock
 from raftpay.payments.formats.source import Source
 from raftpay.payments.forms import Form
 from raftpay.payments.iso20022 import booking, status
@@ -31,7 +33,7 @@ class MessageSource(Source):
     def __init__(self, copy: Copy, options: PayOptions) -> None:
         super().__init__(copy, options)
         _check_options(options)
-        self.message = Message()
+        self.message = Message(options.clock or machine_clock())
         self.record = booking.Record()
         self.not_due: dict[str, CurrencyTotal] = {}
         # None if it is only checked.
@@ -44,6 +46,9 @@ class MessageSource(Source):
             for number, (payment, names) in enumerate(message.read(self.copy.file), 1):
                 if statuses is not None:
                     statuses.add(names)
+                elif 0 < payment.timestamp < message.clock.time:
+                    yield number, Rejection(number, payment.id, *status.why_expired(payment.timestamp))
+                    continue
                 if names.due:
                     total = self.not_due.setdefault(payment.currency, CurrencyTotal())
                     total.lines += 1
@@ -56,10 +61,17 @@ class MessageSource(Source):
         self._is_read = True
         self.understood.append(f"{message.parser.name} with the MsgId {message.id!r}")
 
+    def restart(self, clock: LedgerClock) -> None:
+        """Forget what a run has read, so that it can read the message again by this clock."""
+        self.message, self.not_due, self._is_read = Message(clock), {}, False
+        self._statuses = status.Statuses(self.message, self.copy.scratch())
+        self.understood.clear()
+        self.copy.file.seek(0)
+
     @contextlib.contextmanager
     def answering(self, summary: Summary, on_notice: Callable[[str], None]) -> Iterator[None]:
         """Surrounds a run, and writes the status of each payment after it."""
-        statuses = self._statuses = status.Statuses(self.message, self.copy.scratch())
+        self._statuses = status.Statuses(self.message, self.copy.scratch())
         try:
             yield
         except ConfigError:
@@ -67,10 +79,10 @@ class MessageSource(Source):
             self._is_read = False
             raise
         except OutcomeUnknown:
-            statuses.forget()
+            self._statuses.forget()
             raise
         finally:
-            time_ns = self.record.done_at or self.record.begun_at
+            statuses, time_ns = self._statuses, self.record.done_at or self.record.begun_at
             try:
                 if self._is_read:
                     summary.answer = self._write(lambda file: statuses.write(file, time_ns))

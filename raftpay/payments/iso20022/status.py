@@ -5,7 +5,6 @@ second payment. An answer is dated by the ledger's record of its message, so the
 """
 
 import textwrap
-import time
 from array import array
 from collections.abc import Iterable, Iterator
 from functools import cache
@@ -18,6 +17,7 @@ from raftpay.ledger import CreateTransferResult
 from raftpay.payments.forms import Why
 from raftpay.payments.ids import digest
 from raftpay.payments.iso20022 import values
+from raftpay.payments.iso20022.booking import EXPIRED
 from raftpay.payments.iso20022.layouts import ORDER
 from raftpay.payments.iso20022.message import Message, Names
 from raftpay.payments.iso20022.parsing import MessageError
@@ -43,6 +43,9 @@ _IN_A_NEW_MESSAGE: Final = "When the cause is fixed, send this payment alone wit
 def why(number: int) -> Why:
     """A refusal by the ledger, with a code of ExternalStatusReason1Code and advice that fits a message."""
     result = _R(number)
+    if result is EXPIRED:
+        advice = "If it is still wanted, send it alone with a new MsgId, new ids and a later expiry time"
+        return Why("expired", "TM01", f"Its expiry time has passed. It was not paid. {advice}")
     code, cause = result.iso_status_reason or "NARR", result.sentence.partition(":")[0].removesuffix(".")
     if code == "AM05" and result is not _R.ID_ALREADY_FAILED:
         return Why(
@@ -63,6 +66,13 @@ def why_not_due(due: str) -> Why:
     return Why(NOT_DUE, None, f"Not due until {due}, and not scheduled. Send this message again then, unchanged")
 
 
+def why_expired(time_ns: int) -> Why:
+    """For a check, which does not know what was paid before."""
+    return Why(
+        "expired", "TM01", f"Expired at {values.time_text(time_ns)}: it will be refused, unless it was paid before"
+    )
+
+
 def answer_name(message: Message) -> str:
     layout = message.parser.layout
     return "pain.002.001.10" if layout is None or layout.kind == ORDER else "pacs.002.001.10"
@@ -71,9 +81,9 @@ def answer_name(message: Message) -> str:
 def refusal(message: Message, error: MessageError) -> bytes:
     """The answer to a message that is refused as a whole. The ledger has no record of it, so it has its date."""
     try:
-        time_ns = int(values.read_time(message.parser.header, "GrpHdr/CreDtTm").timestamp()) * 10**9
+        time_ns = int(values.read_time(message.parser.header, "GrpHdr/CreDtTm", message.clock.zone).timestamp()) * 10**9
     except MessageError:
-        time_ns = time.time_ns()
+        time_ns = message.clock.time
     status = f"<GrpSts>{REFUSED}</GrpSts>{_reason(error.code, f'Nothing was paid now: {error.advice}')}"
     head, tail = _frame(message, digest(f"{message.id} {error}"), max(time_ns, 0), status)
     return (head + tail).encode()
@@ -133,7 +143,7 @@ class Statuses:
             for each, count in counts.items()
             if count
         )
-        head, tail = _frame(message, own_id.hexdigest(), time_ns or time.time_ns(), status)
+        head, tail = _frame(message, own_id.hexdigest(), time_ns or message.clock.time, status)
         file.write(head.encode())
         block = 0
         for names, result in zip(self._all_names(), self._results, strict=True):

@@ -108,11 +108,14 @@ def read_number(fields: Fields, path: str) -> Fraction | None:
     return Fraction(fields[path]) if _DECIMAL.fullmatch(fields.get(path, "")) else None
 
 
-def read_time(fields: Fields, path: str) -> datetime.datetime:
-    """A date is its first moment. Without a zone, it is in this machine's."""
+def read_time(fields: Fields, path: str, zone: datetime.tzinfo) -> datetime.datetime:
+    """A date is its first moment. zone: the ledger's, which applies to dates and to times that name none."""
     found = _DATE.fullmatch(fields.get(path, ""))
+    written = found[1] + (found[2] or "") if found else ""
     try:
-        return datetime.datetime.fromisoformat(found[1] + (found[2] or "") if found else "").astimezone()
+        # XML Schema allows 24:00:00 for the end of a day.
+        time = datetime.datetime.fromisoformat(written.replace("T24:00:00", "T00:00:00"))
+        return time.replace(tzinfo=time.tzinfo or zone) + datetime.timedelta(days="T24:00:00" in written)
     except (ValueError, OverflowError):
         refuse("DT01", fields, path, "a date like 2026-12-31, or a time like 2026-12-31T09:30:00")
 

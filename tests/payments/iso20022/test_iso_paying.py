@@ -275,6 +275,10 @@ def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_those_
                 with pytest.raises(Rejected):
                     await shop.create_account(Account(FILES, "EUR"))
 
+                late = pacs008(Payment("E8", "b", "1", debtor="shop", uetr=UETRS[0]))
+                late = late.replace(b"<ChrgBr>", b"<SttlmTmReq><RjctTm>10:00:00</RjctTm></SttlmTmReq><ChrgBr>")
+                assert statuses((await pay_message(late, shop)).xml) == ["RJCT", "RJCT TM01"]
+
                 received = Payment("E9", "shop", debtor="a")
                 await pay_message(pain001(received, message_id="in"), admin)
                 answers = [await pay_message(pacs004(received, original="in"), each) for each in (shop, shop, admin)]
