@@ -91,6 +91,9 @@ class Position:
         is_idle = self.is_held and self.progress == self._reported
         return time.monotonic() - self._reported_at >= (IDLE_REPORT_S if is_idle else REPORT_S)
 
+    def is_on_host_of(self, record: RelayRecord) -> bool:
+        return record.holder.partition("/")[0] == self._holder.partition("/")[0]
+
     def hurry(self) -> None:
         self._reported_at = -math.inf
 

@@ -78,6 +78,24 @@ def test_a_position_outlasts_its_host_its_token_and_a_change_of_the_file(tmp_pat
     run_scenario(scenario)
 
 
+@pytest.mark.parametrize(
+    ("host", "has_token", "begins_again"), [("first", False, True), ("other", False, False), ("first", True, False)]
+)
+def test_a_new_folder_begins_at_the_start_again_or_warns(tmp_path, monkeypatch, caplog, host, has_token, begins_again):
+    async def scenario():
+        async with with_shop(tmp_path) as ledger, Receiver() as shop, await reader(ledger, "relay") as bearer:
+            for id_, name in (("t1", "first"), ("t2", host)):
+                monkeypatch.setattr("socket.gethostname", lambda name=name: name)
+                await pay(ledger.admin, id_)
+                async with relaying(bearer if has_token else ledger.admin, tmp_path / id_, shop.table()):
+                    await shop.wait(id_)
+
+            assert shop.ids == [*["funds", "t1"] * (1 + begins_again), "t2"]
+            assert ("sending all events again" if begins_again else "raftpay relay replay webhook.shop") in caplog.text
+
+    run_scenario(scenario)
+
+
 def test_one_of_two_relays_sends_and_a_namesake_in_another_file_goes_on(tmp_path):
     async def scenario():
         async with test_access.running(tmp_path) as (_, client, _), Receiver() as shop, Receiver() as other:
