@@ -87,17 +87,23 @@ class Webhook(Endpoint, frozen=True, kw_only=True):
 
 
 class Nats(Endpoint, frozen=True, kw_only=True):
-    """subject: events go to SUBJECT.KIND. stream: created for these subjects if it is missing, with `replicas`."""
+    """subject: events go to SUBJECT.KIND. stream: created for these subjects if it is missing, with `replicas`.
+
+    duplicate_window_s: for how long that stream remembers ids. A relay repeats few events, but only once it is back.
+    """
 
     subject: Annotated[str, Meta(pattern=r"^[\w-]+(\.[\w-]+)*\Z")] = "raftpay"
     stream: Name | None = None
     replicas: Annotated[int, Meta(ge=1, le=5)] | None = None
     credentials_file: str = ""
     in_flight: Annotated[int, Meta(ge=1, le=4096)] = 1
+    duplicate_window_s: Annotated[int, Meta(ge=1, le=7 * 86_400)] | None = None
 
     def __post_init__(self) -> None:
         if self.replicas and not self.stream:
             raise ValueError("found replicas, which needs `stream`")
+        if self.duplicate_window_s and not self.stream:
+            raise ValueError("found duplicate_window_s, which needs `stream`")
 
 
 class Endpoints(Struct, frozen=True, forbid_unknown_fields=True):
@@ -121,9 +127,23 @@ def load(path: Path) -> Endpoints:
         raise ConfigError(f"{path}: cannot be read as UTF-8 text ({error}); {_EXAMPLE}") from error
 
 
+def _check_each_endpoint(document: dict[str, object], path: Path) -> None:
+    """Raises a ConfigError that names the endpoint, which msgspec's error about the whole file does not."""
+    for section, kind in (("webhook", Webhook), ("nats", Nats)):
+        tables = document.get(section)
+        for name, table in tables.items() if isinstance(tables, dict) else ():
+            try:
+                msgspec.convert(name, Name)
+                msgspec.convert(table, kind)
+            except msgspec.ValidationError as error:
+                raise ConfigError(f"{path}: [{section}.{name}] {error}; {_EXAMPLE}") from error
+
+
 def parse(text: str, path: Path) -> Endpoints:
     try:
-        endpoints = msgspec.convert(tomllib.loads(text), Endpoints)
+        document = tomllib.loads(text)
+        _check_each_endpoint(document, path)
+        endpoints = msgspec.convert(document, Endpoints)
     except (tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
         raise ConfigError(f"{path}: {error}; {_EXAMPLE}") from error
     if not endpoints.webhook and not endpoints.nats:

@@ -4,11 +4,13 @@ import asyncio
 import base64
 import contextlib
 import logging
+import math
 import re
+import time
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
 import nats.errors
@@ -21,12 +23,23 @@ from raftpay.log import log_line
 from raftpay.relay.endpoints import DeliveryError, Nats
 
 _log: Final = logging.getLogger("raftpay.relay")
-# Of a stream that the relay creates. Few events are repeated, but only once the relay is back.
-_DUPLICATE_WINDOW_S: Final = 3600.0
+_DUPLICATE_WINDOW_DEFAULT_S: Final = 3600
+# A stream can be edited while the relay is connected.
+_CHECK_AGAIN_S: Final = 60.0
+_ASK_AGAIN_S_FIRST: Final = 1.0
+_NO_ANSWER: Final = "NATS has not described the stream; the relay will ask again"
 _CLOSE_S_MAX: Final = 1.0
 _SERVER: Final = re.compile(r"((?:nats|tls)://)(?:(.*)@)?([^@]+)")
 _CREDENTIALS: Final = re.compile(r"-\s+(eyJ[\w.=-]+)\s+-.*-\s+(SU[A-Z2-7]{56})\s+-", re.DOTALL | re.ASCII)
 Options = dict[str, Any]  # Any: the arguments of Client.connect
+
+
+class _Check(NamedTuple):
+    """The last look at a stream. obstacle: why it gets one event at a time, or "". time: by the monotonic clock."""
+
+    obstacle: str
+    time: float
+    valid_s: float
 
 
 def _credentials_in(path: Path) -> Options:
@@ -67,7 +80,7 @@ class NatsConnection:
         self._endpoint, self._subjects, self._on_closed = endpoint, subjects, on_closed
         self.client: Client | None = None
         self.error = ""
-        self._is_own: dict[str, bool] = {}
+        self._checks: dict[str, _Check] = {}
 
     async def open(self) -> Client:
         """Begins with another server each time. Raises DeliveryError, and whatever the library does."""
@@ -83,7 +96,7 @@ class NatsConnection:
         for _ in range(len(self._ways)):
             await self.aclose()
             self._ways.rotate(-1)
-            self.client, self.error, self._is_own = Client(), "", {}
+            self.client, self.error, self._checks = Client(), "", {}
             try:
                 await self.client.connect(error_cb=note, closed_cb=closed, **once, **self._ways[-1], **self._options)
             except (nats.errors.Error, OSError) as error:
@@ -104,32 +117,49 @@ class NatsConnection:
             # NATS refuses subjects that overlap.
             widest = {one for one in self._subjects if not any(one.startswith(f"{other}.") for other in self._subjects)}
             subjects = sorted(f"{one}.>" for one in widest)
-            await streams.add_stream(
-                name=name, subjects=subjects, duplicate_window=_DUPLICATE_WINDOW_S, num_replicas=replicas
-            )
+            window_s = self._endpoint.duplicate_window_s or _DUPLICATE_WINDOW_DEFAULT_S
+            await streams.add_stream(name=name, subjects=subjects, duplicate_window=window_s, num_replicas=replicas)
         else:
             if found < replicas:
                 advice = f"run `nats stream edit {name} --replicas {replicas}`"
                 raise DeliveryError(f"replicas of the stream {name}: found {found}, expected {replicas}; {advice}")
 
     async def is_own(self, stream: str) -> bool:
-        """Whether the stream takes this endpoint's subjects and nothing else. False if it may not be asked."""
-        if stream not in self._is_own:
-            assert self.client is not None
-            try:
-                config = (await self.client.jetstream().stream_info(stream)).config
-                is_own = config.subjects == [f"{self._endpoint.subject}.>"] and not config.sources
-                version = self.client.connected_server_version
-                if (version.major, version.minor, version.patch) < (2, 10, 14):
-                    # There, a stream that has this one as a source would check the expected sequences against its own.
-                    others = await self.client.jetstream().streams_info()
-                    is_own &= all(source.name != stream for one in others for source in one.config.sources or ())
-            except nats.errors.Error:
-                is_own, self.error = False, ""
-            self._is_own[stream] = is_own
-            if not is_own:
-                log_line(_log, logging.INFO, "one event at a time, because the stream may be shared", stream=stream)
-        return self._is_own[stream]
+        """Whether several events may be in flight to the stream. False while that is not known."""
+        last = self._checks.get(stream)
+        if last is not None and time.monotonic() < last.time + last.valid_s:
+            return not last.obstacle
+        try:
+            obstacle, valid_s = await self._find_obstacle(stream), _CHECK_AGAIN_S
+        except nats.errors.Error:
+            # A forbidden question is not answered either, but the server reports that separately.
+            if "permissions violation" in self.error.lower():
+                obstacle, valid_s = "the relay may not read the stream's description", math.inf
+            else:
+                pause_s = 2 * last.valid_s if last is not None and last.obstacle == _NO_ANSWER else _ASK_AGAIN_S_FIRST
+                obstacle, valid_s = _NO_ANSWER, min(pause_s, _CHECK_AGAIN_S)
+            self.error = ""
+        self._checks[stream] = _Check(obstacle, time.monotonic(), valid_s)
+        if obstacle != (last.obstacle if last else ""):
+            message = f"one event at a time, because {obstacle}" if obstacle else "several events at a time"
+            log_line(_log, logging.INFO, message, stream=stream)
+        return not obstacle
+
+    async def _find_obstacle(self, stream: str) -> str:
+        """Return why messages to the stream must not name an expected sequence, or "". Raises the library's errors."""
+        assert self.client is not None
+        config = (await self.client.jetstream().stream_info(stream)).config
+        if config.subjects != [f"{self._endpoint.subject}.>"] or config.sources:
+            return "the stream may be shared"
+        # A stream that gets a copy with that header checks the sequence against its own, and drops the event.
+        if config.republish:
+            return "the stream republishes its messages"
+        version = self.client.connected_server_version
+        if (version.major, version.minor, version.patch) < (2, 10, 14):
+            others = await self.client.jetstream().streams_info()
+            if any(source.name == stream for one in others for source in one.config.sources or ()):
+                return "the stream is the source of another one"
+        return ""
 
     async def aclose(self) -> None:
         client, self.client = self.client, None

@@ -7,9 +7,11 @@ import contextlib
 import json
 import subprocess
 
+import nats.errors
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-from nats.js.api import StreamSource
+from nats.js import JetStreamContext
+from nats.js.api import RePublish, StreamSource
 
 from raftpay.relay.endpoints import DeliveryError
 from tests.node.cluster import run_scenario
@@ -82,6 +84,65 @@ def test_a_stream_that_has_this_one_as_its_source_gets_every_event(tmp_path):
                 return (await streams.stream_info("ALL")).state.messages == 21
 
             await until(has_all)
+
+    run_scenario(scenario)
+
+
+def test_a_stream_that_stores_what_this_one_republishes_gets_every_event(tmp_path):
+    async def scenario():
+        async with Brokers(tmp_path) as bus, await bus.connect() as client, sender(tmp_path, bus.table()) as to:
+            streams = client.jetstream()
+            await streams.add_stream(name="S", subjects=["raftpay.>"], republish=RePublish("raftpay.>", "shop.>"))
+            await streams.add_stream(name="SHOP", subjects=["shop.>"])
+            await streams.publish("shop.more")
+
+            await send_all(to, list(map(event, range(1, 21))))
+
+            async def has_all():
+                return (await streams.stream_info("SHOP")).state.messages == 21
+
+            await until(has_all)
+
+    run_scenario(scenario)
+
+
+def test_an_unanswered_question_about_the_stream_is_asked_again(tmp_path, monkeypatch):
+    async def unanswered(*_):
+        raise nats.errors.TimeoutError
+
+    async def scenario():
+        async with Brokers(tmp_path) as bus, sender(tmp_path, bus.table()) as to:
+            await to.send_test()
+            with monkeypatch.context() as patch:
+                patch.setattr("raftpay.relay.nats_connection._ASK_AGAIN_S_FIRST", 0)
+                patch.setattr(JetStreamContext, "stream_info", unanswered)
+                assert await to.send([event(1), event(2)]) == 1
+            assert await to.send([event(2), event(3)]) == 2
+
+    run_scenario(scenario)
+
+
+def test_a_forbidden_question_about_the_stream_is_called_forbidden(tmp_path, caplog):
+    users = 'authorization {users: [{user: u, password: p, permissions: {publish: {deny: "$JS.API.STREAM.INFO.>"}}}]}'
+
+    async def scenario():
+        async with Brokers(tmp_path, settings=users) as bus:
+            bus.url = bus.url.replace("//", "//u:p@")
+            async with await bus.connect() as client, sender(tmp_path, bus.table().replace('stream = "S"', "")) as to:
+                await client.jetstream().add_stream(name="S", subjects=["raftpay.>"])
+                assert await to.send([event(1), event(2)]) == 1
+
+    caplog.set_level("INFO", "raftpay.relay")
+    run_scenario(scenario)
+    assert "may not read the stream's description" in caplog.text
+
+
+@pytest.mark.parametrize(("key", "window_s"), [("", 3600), ("duplicate_window_s = 120", 120)])
+def test_a_new_stream_gets_the_duplicate_window_of_the_file(tmp_path, key, window_s):
+    async def scenario():
+        async with Brokers(tmp_path) as bus, sender(tmp_path, bus.table(key)) as to:
+            await to.send([event(1)])
+            assert (await bus.wait_stored(1)).config.duplicate_window == window_s
 
     run_scenario(scenario)
 

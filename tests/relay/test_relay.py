@@ -185,7 +185,7 @@ def attempt(cluster, folder, text):
     ("text", "complaint"),
     [
         ("", "found no endpoint"),
-        (HOOK.replace('after = "start"\n', ""), "missing required field `after`"),
+        (HOOK.replace('after = "start"\n', ""), r"\[webhook.a\] .*missing required field `after`"),
         (f"{HOOK}kind = []", "unknown field `kind`"),
         (f'{HOOK}kinds = ["transfer.created"]', "matches none of account.opened"),
         (HOOK.replace("127.0.0.1:1", "shop.invalid"), "in the clear"),
@@ -196,7 +196,7 @@ def attempt(cluster, folder, text):
         (f'{HOOK}key_file = "secret"', "certificate_file"),
         (f"{HOOK}batch = 5\nconcurrency = 2", "both batch and concurrency"),
         (f'{HOOK}proxy = "socks5://127.0.0.1:1"', "proxy: expected"),
-        (f"{BUS}replicas = 3", "needs `stream`"),
+        (f"{BUS}replicas = 3", r"\[nats.a\] .*needs `stream`"),
         (f'{BUS}credentials_file = "secret"', "JWT and seed"),
     ],
     ids=range(14),
