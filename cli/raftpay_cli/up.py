@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from raftpay.errors import LocalClusterError
-from raftpay.local.cluster import CONFIG_NAME, LocalCluster, create_owned
+from raftpay.local.cluster import CONFIG_NAME, LocalCluster, NodeState, create_owned
 from raftpay.local.control import Order, send
 from raftpay.local.supervisor import Ending, Supervisor
 from raftpay.ops.routes import try_status
@@ -209,6 +209,9 @@ def _detach(settings: Settings, cluster: LocalCluster, options: list[str]) -> in
             # Not listening yet, or ending. Its own deadline for becoming ready also applies here.
             time.sleep(_POLL_S)
             continue
+        if died := [node for node in answer.nodes if node.state == NodeState.DIED]:
+            send(cluster.directory, Order("down"))
+            raise LocalClusterError(f"the local cluster did not start: {died[0].name} died; see {died[0].log}")
         assert answer.leader is not None
         settings.settle(f"The local cluster in {cluster.directory} runs in the background.")
         _show_ready(settings, cluster, answer.leader, {node.name: node.pid for node in answer.nodes})

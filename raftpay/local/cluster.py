@@ -296,9 +296,7 @@ class LocalCluster:
             self._tell_symptoms(node)
 
     def stop_node(self, name: str, *, timeout_s: float = STOP_TIMEOUT_S) -> bool:
-        """SIGTERM, then wait while the node hands over leadership and closes its files. False if it had to be
-        killed.
-        """
+        """SIGTERM, then wait while it hands over leadership and closes its files. False if it had to be killed."""
         node = self._running(name)
         self._ask_to_stop(node)
         return self._wait_stopped(node, time.monotonic() + timeout_s)
@@ -345,10 +343,11 @@ class LocalCluster:
     # --- queries
 
     def probe(self, name: str, *, timeout_s: float = 1.0) -> NodeStatus | None:
-        """The node's status, or None if it does not answer."""
+        """The node's status, or None if it does not answer. Another process at its address does not count."""
         if self.state(name) is not NodeState.RUNNING:
             return None
-        return probe(self.address(name), timeout_s=timeout_s, certificate=self.config.certificate)
+        answer = probe(self.address(name), timeout_s=timeout_s, certificate=self.config.certificate)
+        return answer if answer is not None and answer.pid == self.pid(name) else None
 
     def leader(self) -> str | None:
         """The node that leads in the highest known term, or None."""
@@ -554,6 +553,9 @@ class LocalCluster:
             node.state = NodeState.KILLED
             node.process.kill()
             node.process.wait()
+        # A node that has only just been started is ended by the signal itself.
+        if node.state is NodeState.STOPPED and node.process.returncode not in (0, -signal.SIGTERM):
+            node.state = NodeState.DIED
         return node.state is not NodeState.KILLED
 
     def _serving_leader(self) -> str | None:

@@ -15,6 +15,7 @@ from typing import Final
 from raftpay.errors import ConfigError, LocalClusterError, RaftpayError
 from raftpay.local.cluster import LocalCluster
 from raftpay.local.control import LINE_BYTES_MAX, SOCKET_NAME, Answer, NodeLine, Order, decode_order, encode, listen
+from raftpay.ops.routes import try_status
 
 _LOOK_S: Final = 0.2
 # How long `local start` watches the new process for its first answer.
@@ -114,6 +115,8 @@ class Supervisor:
         message = "all nodes have stopped"
         if killed or self._is_killed:
             message = f"{', '.join(killed) or 'the nodes'} had to be killed"
+        if died := self._cluster.died():
+            message += f"; {', '.join(died)} had died: see the logs in {self._cluster.directory}"
         self._say(message)
         self._ended.set_result(message)
         if killed or self._is_killed:
@@ -207,6 +210,9 @@ class Supervisor:
                 message = f"{name}{was} was killed (SIGKILL); start it again with `raftpay local start {name}`"
             case "stop":
                 clean = cluster.stop_node(name)
+                if name in cluster.died():
+                    self._reported.add(name)
+                    raise LocalClusterError(cluster.describe_death(name))
                 how = "has stopped" if clean else "did not stop in time and was killed"
                 message = f"{name}{was} {how}; start it again with `raftpay local start {name}`"
             case "pause":
@@ -220,6 +226,8 @@ class Supervisor:
                     raise ConfigError(f"that would not slow {name}. To end its sickness: `raftpay local cure {name}`")
                 cluster.slow(name, order.sickness)
                 message = f"{name}{was} is sick: {order.sickness}. End that with `raftpay local cure {name}`"
+                if cluster.pid(name) is None:
+                    message += f". It is not running ({cluster.state(name)}), so this begins when it is started"
             case "cure":
                 message = f"{name} is cured" if str(cluster.sickness(name)) else f"{name} was not slowed"
                 cluster.cure(name)
@@ -232,6 +240,12 @@ class Supervisor:
         return self._answer(node=name, message=message)
 
     def _start(self, name: str) -> str:
+        cluster = self._cluster
+        if cluster.pid(name) is None and (other := try_status(cluster.address(name), cluster.config.certificate)):
+            raise LocalClusterError(
+                f"process {other.pid}, which `raftpay up` did not start, answers at the address of {name}. Stop that "
+                "process, then run this command again"
+            )
         self._reported.discard(name)
         self._cluster.start_node(name)
         try:

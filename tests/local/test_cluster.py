@@ -15,6 +15,7 @@ import pytest
 
 from raftpay.errors import ConfigError, LocalClusterError
 from raftpay.local.cluster import LocalCluster, NodeState
+from raftpay.ops.routes import try_status
 from tests.conftest import QUICK
 from tests.pidfds import pidfd_open, pidfd_send_signal
 
@@ -278,3 +279,29 @@ def test_a_directory_that_cannot_be_made_is_named(tmp_path: Path) -> None:
 
     with pytest.raises(ConfigError, match="cannot be used as the cluster's directory"):
         LocalCluster(tmp_path / "file" / "data").open()
+
+
+@pytest.mark.long
+def test_a_node_that_was_started_by_hand_does_not_answer_for_a_process_that_dies(cluster: LocalCluster) -> None:
+    cluster.kill("n3")
+    command = [sys.executable, "-m", "raftpay_cli", "node", "run", "--config", cluster.config_path, "--name", "n3"]
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as by_hand:
+        try:
+            cluster.wait(lambda: try_status(cluster.address("n3"), None), READY_S, "n3 does not answer")
+            cluster.start_node("n3")
+
+            with pytest.raises(LocalClusterError, match="n3 died by itself"):
+                cluster.wait_answer("n3")
+        finally:
+            by_hand.kill()
+
+
+def test_a_node_that_crashes_when_it_is_asked_to_stop_has_died(cluster: LocalCluster) -> None:
+    cluster.pause("n3")
+    os.waitid(os.P_PID, cluster.pid("n3"), os.WSTOPPED | os.WNOWAIT)
+    # The node has no handler for this signal, which arrives when the stop lets it continue.
+    os.kill(cluster.pid("n3"), signal.SIGVTALRM)
+
+    cluster.stop_node("n3")
+
+    assert cluster.died() == ["n3"]
