@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from raftpay_cli.repeats import check_repeats
 from raftpay_cli.settings import DEADLINE_DEFAULT_S, DEADLINE_MAX_S, Settings
 
 pass_settings = click.make_pass_decorator(Settings, ensure=True)
@@ -111,12 +112,14 @@ class Command(click.Command):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         words = list(args)
         try:
-            return super().parse_args(ctx, args)
+            rest = super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             if not error.option_name[1:2].isdigit():
                 raise
             found = next(word for word in words if word.startswith(error.option_name))
             raise click.UsageError(f"{found} is negative: an amount must be 0 or more", ctx) from error
+        check_repeats(ctx, words)
+        return rest
 
 
 class Group(click.Group):
@@ -124,6 +127,11 @@ class Group(click.Group):
 
     command_class = Command
     group_class = type
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        rest = super().parse_args(ctx, list(args))
+        check_repeats(ctx, args)
+        return rest
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

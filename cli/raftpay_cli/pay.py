@@ -4,7 +4,7 @@ raftpay.payments.
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -27,6 +27,7 @@ from raftpay_cli.ledger import payment_addresses
 from raftpay_cli.output import emit, say
 from raftpay_cli.pay_progress import progress
 from raftpay_cli.pay_summary import check_tables, early_ending, tables, value
+from raftpay_cli.repeats import warn
 from raftpay_cli.settings import Settings
 
 _LAYOUT_OPTIONS: Final = (
@@ -185,7 +186,7 @@ def _options(settings: Settings, file: Path, noun: Noun, given: dict[str, Any]) 
         own_currencies=given["own_currencies"],
         skips_malformed=given["skip_malformed"],
         may_ignore_columns=given["ignore_columns"],
-        exponents=dict(map(_exponent, given["exponents"])),
+        exponents=_exponents(given["exponents"]),
         is_run_empty=is_run_given and not given["run"],
         layout=_layout(given),
     )
@@ -202,6 +203,15 @@ def _layout(given: dict[str, Any]) -> Layout:
                 raise ConfigError(f"--{name} {ours}: expected each column once, as in --{name} currency=…")
         said[name] = getattr(layout, name) | {ours: theirs for ours, _, theirs in pairs}
     return msgspec.structs.replace(layout, **said)
+
+
+def _exponents(texts: Sequence[str]) -> dict[str, int]:
+    exponents: dict[str, int] = {}
+    for code, places in map(_exponent, texts):
+        if exponents.get(code, places) != places:
+            warn(f"--exponent gives {code} both {exponents[code]} and {places} decimals. Only the last one is used.")
+        exponents[code] = places
+    return exponents
 
 
 def _exponent(text: str) -> tuple[str, int]:
@@ -231,6 +241,8 @@ def _bring_in(settings: Settings, options: PayOptions, given: dict[str, Any]) ->
     emit(value(options, summary), is_json=settings.is_json, table=lambda: tables(options, summary))
     if summary.ending not in ("done", "done_before"):
         say(early_ending(options, summary))
+    elif summary.ending == "done" and not in_ledger + summary.rejected:
+        warn(f"{options.path} has a header, but no {options.noun}.")
     return code
 
 

@@ -188,8 +188,9 @@ def show_transaction(settings: Settings, transaction_id: str) -> int:
 @transaction.command()
 @click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False, exists=True))
 @click.option("--line", metavar="JSON", help="A single line, instead of FILE.")
+@click.option("--allow-empty", is_flag=True, help="Succeed if there is no line. Without this, that is an error.")
 @pass_settings
-def load(settings: Settings, file: Path | None, line: str | None) -> int:
+def load(settings: Settings, file: Path | None, line: str | None, allow_empty: bool) -> int:
     """Make the transactions in FILE, in order. Safe to run again: each id takes effect once.
 
     A line is a JSON object with one key: transaction, transfer or account. Its fields are those of the Python client,
@@ -203,6 +204,11 @@ def load(settings: Settings, file: Path | None, line: str | None) -> int:
     if (file is None) == (line is None):
         raise click.UsageError("expected FILE or --line")
     events, counts, refused = _events(file, line), Counter[str](), list[dict[str, Any]]()  # Any: what json carries
+    if not events and not allow_empty:
+        raise ConfigError(
+            f"{file or '--line'} is empty: expected a line of JSON for each transaction, transfer or account. Check "
+            "the program that wrote it. If there may be nothing to load, add --allow-empty"
+        )
     with open_client(settings, follows_switch=True) as client:
         for event, outcome in send(client, events):
             counts[outcome.result.wire_name if outcome else "refused"] += 1

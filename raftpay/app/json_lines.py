@@ -37,7 +37,7 @@ def event_in(line: str) -> Event:
             raise ValueError(f"found the keys {list(found)}, expected one of {', '.join(_KINDS)}")
         if not found[kind].get("id"):
             raise ValueError(f"the {kind} has no id, so running the file again would make it again")
-        is_ending = kind == "transaction" and found[kind].keys() & {"posts", "voids"}
+        is_ending = kind == "transaction" and any(found[kind].get(key) is not None for key in ("posts", "voids"))
         event: Event = _read(Ending if is_ending else _KINDS[kind], found[kind])
     except (ValueError, RecursionError, Rejected) as error:  # ValueError: msgspec's errors too
         raise ConfigError(str(error)) from error
@@ -76,10 +76,18 @@ def _keys(kind: type[Struct]) -> dict[str, msgspec.structs.FieldInfo]:
     return known | {"value_date": _keys(Transfer)["value_date"]} if kind is Transaction else known
 
 
+@cache
+def _nullable(kind: type[Struct]) -> set[str]:
+    """Return the keys whose null means "not given". An export may write those of both forms of a transaction."""
+    return {*_keys(Transaction), *_keys(Ending)} if kind in (Transaction, Ending) else set(_keys(kind))
+
+
 def _read(kind: type[Struct], given: dict[str, Any]) -> Any:  # Any: what JSON carries; one of that kind
     known = _keys(kind)
     fields: dict[str, object] = {}
     for key, value in given.items():
+        if value is None and key in _nullable(kind):
+            continue
         if key not in known:
             raise ValueError(f"found {key!r} in {kind.__name__.lower()}, expected {', '.join(known)}")
         try:

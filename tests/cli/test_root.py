@@ -13,6 +13,7 @@ from click.testing import CliRunner, Result
 
 from raftpay import errors
 from raftpay_cli.exits import MEANINGS, ExitCode, exit_code_of
+from raftpay_cli.repeats import SUBJECT_OPTIONS
 from raftpay_cli.root import COMMANDS, root
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -261,3 +262,51 @@ def test_a_reader_that_goes_away_is_no_error(empty_directory: Path) -> None:
 
     assert "Traceback" not in ended.stderr
     assert "BrokenPipe" not in ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("line", "warning"),
+    [
+        ("pay f.csv --check --decimal , --decimal=.", "--decimal was given more than once"),
+        ("--deadline 1 pay f.csv --check --deadline 2", "--deadline was given more than once"),
+        ("--address x sample out --payments 1 --address y", "--address was given both before and after"),
+        ("pay f.csv --check --exponent BTC=2 --exponent BTC=8", "--exponent gives BTC both 2 and 8"),
+        ("--json pay f.csv --json --check --batch 5 --batch 5 --own-currency AA --own-currency BB", ""),
+    ],
+)
+def test_a_setting_can_be_overridden_but_not_silently(line: str, warning: str) -> None:
+    Path("f.csv").write_text("debit_account,credit_account,amount,currency\na,b,1.50,EUR\n")
+
+    done = raftpay(*line.split())
+
+    assert (done.exit_code, done.stderr.count("Warning:")) == (0, bool(warning))
+    assert warning in done.stderr
+
+
+@pytest.mark.parametrize("line", ["transfer --void a --void b", "node ready --name n1 --name=n2"])
+def test_a_command_that_would_do_only_one_of_two_things_does_nothing(line: str) -> None:
+    done = raftpay(*line.split())
+
+    assert (done.exit_code, "more than once with different values, but takes one" in done.stderr) == (2, True)
+
+
+def test_the_options_that_must_not_be_repeated_exist() -> None:
+    for path, flags in SUBJECT_OPTIONS.items():
+        command = root
+        for name in path.split():
+            command = command.get_command(click.Context(root), name)
+        assert set(flags) <= {each.opts[0] for each in command.params if not each.multiple}, path
+
+
+@pytest.mark.parametrize("content", [b"", b"\xef\xbb\xbf \r\n\n"])
+@pytest.mark.parametrize(
+    "line",
+    ["transaction load f", "transaction load --line=", "account load f --check", "pay other --check --profile f"],
+)
+def test_an_empty_input_is_refused(line: str, content: bytes) -> None:
+    Path("f").write_bytes(content)
+    Path("other").write_text("debit_account,credit_account,amount,currency\n")
+
+    done = raftpay(*line.split())
+
+    assert (done.exit_code, "is empty" in done.stderr) == (2, True)

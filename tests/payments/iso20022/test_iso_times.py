@@ -51,7 +51,7 @@ def test_an_order_is_due_when_its_day_begins_in_the_ledger(office, hours, due, c
 
 
 def test_a_table_waits_for_the_pay_day_in_the_ledger(office):
-    table = f"debit_account,credit_account,x,execution date\n{office.firm},{office.ann},1.00,2100-04-01\n".encode()
+    table = f"payer,payee,x,pay date\n{office.firm},{office.ann},1.00,2100-04-01\n".encode()
 
     assert office.pay(table, "--set=currency=EUR", "--map=amount=x") == 2
     assert "pay pays at once" in office.said
