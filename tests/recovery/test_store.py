@@ -343,3 +343,20 @@ def test_a_key_that_root_makes_in_the_folder_of_the_service_is_its_own(shared: P
     with acting_as(SERVICE):
         assert Keys.load(shared / "backup.key").signer is not None
     assert {stat.S_IMODE(file.stat().st_mode) for file in shared.iterdir()} == {0o600}
+
+
+def test_the_group_gets_its_access_where_the_setgid_bit_is_forbidden(tmp_path: Path, monkeypatch) -> None:
+    fchmod = os.fchmod
+
+    def restricted(fd: int, mode: int) -> None:
+        if mode & stat.S_ISGID:
+            raise PermissionError(errno.EPERM, "Operation not permitted")
+        fchmod(fd, mode)
+
+    tmp_path.chmod(0o2770)
+    monkeypatch.setattr(os, "fchmod", restricted)
+
+    FolderStore(tmp_path).put_new("log/1/a", b"data")
+
+    modes = [stat.S_IMODE((tmp_path / name).stat().st_mode) for name in ("parts", "log", "log/1", "log/1/a")]
+    assert modes == [0o770, 0o770, 0o770, 0o640]

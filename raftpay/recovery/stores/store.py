@@ -248,7 +248,12 @@ def _share(path: Path, root: os.stat_result) -> None:
         elif found.st_gid == root.st_gid and root.st_mode & (stat.S_IWGRP | stat.S_ISGID):
             mode |= root.st_mode & stat.S_IRWXG
         with suppress(OSError):
-            os.fchmod(fd, mode if stat.S_ISDIR(found.st_mode) else mode & 0o644)
+            try:
+                os.fchmod(fd, mode if stat.S_ISDIR(found.st_mode) else mode & 0o644)
+            except PermissionError:
+                # systemd's RestrictSUIDSGID forbids the setgid bit. New files get their group from fchown anyway.
+                if stat.S_ISDIR(found.st_mode):
+                    os.fchmod(fd, mode & ~stat.S_ISGID)
     finally:
         os.close(fd)
 
