@@ -15,7 +15,7 @@ from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ops.backups import back_up
 from raftpay.ops.probe import TIMEOUT_S
 from raftpay.recovery.backups import Backups, History, SavedState, open_backups, open_to_write
-from raftpay.recovery.expiring import obsolete, remove
+from raftpay.recovery.expiring import expire as expire_backups
 from raftpay.recovery.keys import make_key_files
 from raftpay.recovery.rebuilding import rebuilt
 from raftpay_cli.command import Group, pass_settings
@@ -188,9 +188,10 @@ def expire(settings: Settings, url: str, keep: str, dry_run: bool) -> int:
         raise click.BadParameter(f"found {keep!r}, expected {DAYS_FORM}", param_hint="'--keep'")
     config = settings.cluster()
     backups = open_backups(url, None if config.backup is None else config.backup.key)
-    found = obsolete(backups, config.cluster_id, keep_days=int(keep[:-1]), now_ns=time.time_ns())
+    found = expire_backups(
+        backups, config.cluster_id, keep_days=int(keep[:-1]), now_ns=time.time_ns(), is_dry_run=dry_run
+    )
     if not dry_run:
-        remove(backups, found)
         settings.settle(f"{len(found):,} objects are removed.")
     value = {"objects": len(found), "size_bytes": sum(found.values()), "is_removed": not dry_run}
     what = "would be removed" if dry_run else "removed"

@@ -8,6 +8,7 @@ from bisect import bisect_left
 from collections.abc import Collection
 from typing import Final
 
+from raftpay.errors import StorageError
 from raftpay.recovery.backups import Backups, History, snapshot_index, snapshots_folder
 from raftpay.recovery.blocks import continuing
 from raftpay.recovery.stores.store import left_over
@@ -17,9 +18,25 @@ from raftpay.recovery.timelines import STATES, current
 _DAY_NS: Final = 86_400 * 10**9
 
 
-def expire(backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int) -> None:
-    """Remove what `obsolete` finds. Raises StorageError."""
-    remove(backups, obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns))
+def expire(
+    backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int, is_dry_run: bool = False
+) -> dict[str, int]:
+    """Remove obsolete objects, then unfinished ones, and return their sizes by name. Raises StorageError."""
+    found = obsolete(backups, cluster_id, keep_days=keep_days, now_ns=now_ns)
+    if not is_dry_run:
+        remove(backups, found)
+    # This listing comes last, because the delete markers of a standby's probes can make it time out.
+    try:
+        parts = left_over(backups.store, now_ns)
+    except StorageError as error:
+        raise StorageError(
+            f"{len(found):,} obsolete objects {'would be' if is_dry_run else 'were'} removed, but unfinished ones "
+            f"could not be listed: {error}. A versioned bucket needs a lifecycle rule that removes delete markers: see "
+            "docs/guides/backup-targets.md"
+        ) from error
+    if not is_dry_run:
+        remove(backups, parts)
+    return found | dict.fromkeys(parts, 0)
 
 
 def remove(backups: Backups, names: Collection[str]) -> None:
@@ -43,7 +60,7 @@ def obsolete(backups: Backups, cluster_id: str, *, keep_days: int, now_ns: int) 
     for history in histories:
         is_over = history is not last and history.last_ns < oldest_ns
         found |= _before(backups, history, history.end + 1 if is_over else _base(history, oldest_ns))
-    return found | dict.fromkeys(left_over(backups.store, now_ns), 0)
+    return found
 
 
 def _base(history: History, oldest_ns: int) -> int:

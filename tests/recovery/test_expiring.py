@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftpay.errors import Rejected
+from raftpay.errors import Rejected, StorageError
 from raftpay.recovery.backups import Backups, History, SavedState, SnapshotObject, snapshots_folder
 from raftpay.recovery.expiring import expire, obsolete
 from raftpay.recovery.stores.store import FolderStore
@@ -147,5 +147,19 @@ def test_a_state_that_expires_while_they_are_read_is_left_out(tmp_path: Path) ->
     backups = Backups(Expiring(tmp_path))
     put_state(backups, 1, 4, 9)
     put_state(backups, 2, 17, 21)
+
+    assert len(backups.states()) == 1
+
+
+def test_old_backups_go_even_if_unfinished_objects_cannot_be_listed(tmp_path: Path) -> None:
+    backups = Backups(FolderStore(tmp_path))
+    put_state(backups, 1, 1, 2)
+    put_state(backups, 2, 3, 4)
+    put_log(backups, 1, 4)
+    (tmp_path / "parts").rmdir()
+    (tmp_path / "parts").touch()
+
+    with pytest.raises(StorageError, match="2 obsolete objects were removed, but unfinished ones could not be listed"):
+        expire(backups, "pay-1", keep_days=3, now_ns=backups.history(*KEY).last_ns)
 
     assert len(backups.states()) == 1
