@@ -75,16 +75,25 @@ class RelayRecord(Struct, frozen=True):
     orders: RelayOrders = RelayOrders()
 
 
+class ClusterLease(Struct, frozen=True):
+    """The cluster's lease from its backup target. length_s: as configured. left_s: no successor opens sooner."""
+
+    length_s: float
+    left_s: float
+
+
 class RelayReply(Struct, frozen=True):
     """lineage: of the ledger. is_kept: False if the cluster does not store this endpoint, or not yet.
 
     namesake: if there is no record, that of the same endpoint with another token or target, or one that is not stored.
+    cluster_lease: None if the cluster runs without one.
     """
 
     lineage: int = 0
     is_kept: bool = True
     record: RelayRecord | None = None
     namesake: RelayRecord | None = None
+    cluster_lease: ClusterLease | None = None
 
 
 class EndpointInfo(Struct, frozen=True, kw_only=True):

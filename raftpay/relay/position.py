@@ -2,14 +2,15 @@
 
 1. The file NAME has the cursor. NAME.state has what the relay last wrote, so an edit by hand is noticed, and obeyed.
 2. Otherwise the later report counts. That may be the folder's, because a restore takes the cluster's back.
-3. While the cluster cannot keep a position, the folder alone does, and there is no lease.
+3. While the cluster cannot keep a position, the folder alone does, and the endpoint has no lease.
+4. If the cluster has a lease from its backup target, the relay stops before that ends. Otherwise it could deliver lost
+   events after the relay of a successor has announced the loss.
 """
 
 import asyncio
 import logging
 import math
 import re
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -21,16 +22,23 @@ from msgspec.structs import replace
 from raftpay.client import AsyncClient
 from raftpay.client.cursor_file import save_cursor, saved_cursor
 from raftpay.errors import ConfigError, NotCommitted, Rejected
+from raftpay.lease_clock import system_lease_clock
 from raftpay.ledger.cursors import lineage_of, try_position
 from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.log import log_line
 from raftpay.operations import OfRelay, Operations
 from raftpay.operations.relays import LEASE_S, WORD_LENGTH_MAX, RelayProgress, RelayRecord, RelayReply, RelayReport
+from raftpay.relay.endpoints import ANSWER_S_MAX
 
 _log: Final = logging.getLogger("raftpay.relay")
 REPORT_S: Final = 1.0
 IDLE_REPORT_S: Final = 4.0
 _DEADLINE_S: Final = 4.0
+# A short permission to send is renewed after this share of it, but with at least this interval.
+_RENEWAL_SHARE: Final = 0.4
+_RENEWAL_S_MIN: Final = 0.2
+# This much of a cluster's lease is needed to renew it without a break, so none of it is reserved for answers.
+_UNRESERVED_S: Final = 5.0
 # One thread, so that writes keep their order.
 _disk: Final = ThreadPoolExecutor(1)
 
@@ -44,6 +52,16 @@ class _State(Struct, frozen=True):
     lineage: str | None
     replayed: int
     previous: str = ""
+
+
+def sending_time_s(reply: RelayReply) -> float:
+    """Return for how long after its report the holder of an endpoint may begin requests."""
+    own_s, lease = LEASE_S / 2 if reply.is_kept else math.inf, reply.cluster_lease
+    if lease is None:
+        return own_s
+    # The last request should also be answered before a successor opens.
+    reserved_s = min(ANSWER_S_MAX, lease.length_s / 2, max(0.0, lease.length_s - _UNRESERVED_S))
+    return min(own_s, lease.left_s - reserved_s)
 
 
 class Position:
@@ -66,6 +84,7 @@ class Position:
             self.progress = RelayProgress(cursor if self.is_edited else state.cursor, state.lineage, state.replayed)
             self._time, self.replaces = state.time, state.target
         self.reply = RelayReply()
+        self._now_s = system_lease_clock().now_s
         self._reported, self._reported_at, self._held_until = RelayProgress(), -math.inf, -math.inf
 
     def _read_state(self) -> _State | None:
@@ -79,7 +98,7 @@ class Position:
     @property
     def is_held(self) -> bool:
         """Whether this relay may begin a request. That ends well before another one may take over."""
-        return time.monotonic() < self._held_until
+        return self._now_s() < self._held_until
 
     @property
     def is_mine(self) -> bool:
@@ -89,7 +108,8 @@ class Position:
     @property
     def is_due(self) -> bool:
         is_idle = self.is_held and self.progress == self._reported
-        return time.monotonic() - self._reported_at >= (IDLE_REPORT_S if is_idle else REPORT_S)
+        renewal_s = max(_RENEWAL_S_MIN, sending_time_s(self.reply) * _RENEWAL_SHARE)
+        return self._now_s() - self._reported_at >= min(renewal_s, IDLE_REPORT_S if is_idle else REPORT_S)
 
     def is_on_host_of(self, record: RelayRecord) -> bool:
         return record.holder.partition("/")[0] == self._holder.partition("/")[0]
@@ -99,7 +119,7 @@ class Position:
 
     async def report(self, client: AsyncClient, *, is_leaving: bool = False) -> None:
         """Stores the progress, unless another relay has the lease or has got further. Raises ClientError."""
-        self._reported, self._reported_at = replace(self.progress), (began := time.monotonic())
+        self._reported, self._reported_at = replace(self.progress), (began := self._now_s())
         progress = self._reported if self._reported.cursor else None
         known = self.reply.record.time if self.reply.record else 0
         report = RelayReport(self.path.name, self._target, self._holder, progress, known, is_leaving, self.replaces)
@@ -110,10 +130,10 @@ class Position:
                 raise
             if (await client.status(deadline_s=_DEADLINE_S)).command_version >= SETTINGS_VERSION:
                 raise NotCommitted("a node of an older release has answered") from error
-            self.reply = replace(self.reply, is_kept=False)
+            self.reply = replace(self.reply, is_kept=False, cluster_lease=None)
         self._held_until = -math.inf
         if progress and self.is_mine:
-            self._held_until = began + LEASE_S / 2 if self.reply.is_kept else math.inf
+            self._held_until = began + sending_time_s(self.reply)
             self._time, self.is_edited = self.reply.record.time if self.reply.record else self._time, False
 
     def follow(self, record: RelayRecord) -> None:

@@ -6,6 +6,7 @@ from typing import Protocol
 from raftpay.lease_clock import LeaseClock
 from raftpay.operations import ArmStandby, FollowingInfo, Predecessor, Rejoin, ShippingInfo
 from raftpay.operations.recovery import ArmingInfo, RejoinState
+from raftpay.operations.relays import ClusterLease
 
 
 class Ships(Protocol):
@@ -28,6 +29,10 @@ class Fences(Protocol):
     @property
     def is_fenced(self) -> bool:
         """Whether this leader has seen a successor, or has no lease although it needs one."""
+
+    @property
+    def lease(self) -> ClusterLease | None:
+        """None if this ledger needs no lease."""
 
     def may_acknowledge(self) -> bool:
         """False once another cluster may have taken over the ledger."""

@@ -25,6 +25,7 @@ from raftpay.replica.replica import Replica
 from raftpay.service.callers import may_relay
 from raftpay.service.calls import UNAVAILABLE, Call, StandIn
 from raftpay.service.group_commit import GroupCommit
+from raftpay.service.protection import Fences
 from raftpay.service.requests import check_act
 from raftpay.times import timestamp_of
 
@@ -105,9 +106,9 @@ class RelayTable:
 class Relays:
     """Changes the records, on the leader."""
 
-    def __init__(self, replica: Replica, group_commit: GroupCommit) -> None:
+    def __init__(self, replica: Replica, group_commit: GroupCommit, fence: Fences | None) -> None:
         self._replica, self._ledger, self._group_commit = replica, replica.ledger, group_commit
-        self._table = RelayTable(replica)
+        self._table, self._fence = RelayTable(replica), fence
         # By owner, then by key.
         self._unstored: dict[str, dict[str, RelayRecord]] = {}
 
@@ -121,7 +122,8 @@ class Relays:
         def reply(*, is_kept: bool = True) -> RelayReply:
             record = self._table.get(key)
             namesake = None if record else self._unstored.get(owner, {}).get(key) or self._namesake(call, asked)
-            return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake)
+            lease = None if self._fence is None else self._fence.lease
+            return RelayReply(self._replica.machine.epoch.lineage, is_kept, record, namesake, lease)
 
         may_store = self._replica.raft.command_version >= SETTINGS_VERSION and may_relay(
             call.caller, self._ledger.access

@@ -105,7 +105,7 @@ class Service:
         self.samples: Callable[[float], Samples] = lambda _: Samples(0.0, "", [])
         self.writes = LimitedWrites(config, replica, self.group_commit, self.reads)
         self.after_loss = AfterLoss(replica, self.group_commit)
-        self.relays = Relays(replica, self.group_commit)
+        self.relays = Relays(replica, self.group_commit, protection.fence)
         self.automation = Automation(replica, self.group_commit, protection.fence)
         self.acts = Acts(config, replica, self.group_commit, self._refusals)
 

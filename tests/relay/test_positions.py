@@ -3,15 +3,17 @@
 import asyncio
 import re
 import shutil
+import time
 
 import pytest
 
 from raftpay import Account, AsyncClient, Transfer
 from raftpay.errors import ConfigError, CursorLost, Rejected
 from raftpay.operations import OfRelay, Operations, RelayAct, Role
-from raftpay.operations.relays import RelayProgress, RelayReport
+from raftpay.operations.relays import ClusterLease, RelayProgress, RelayReply, RelayReport
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.stores.store import FolderStore
+from raftpay.relay.position import Position, sending_time_s
 from raftpay.relay.relay import Relay
 from raftpay_cli.root import run
 from tests.node import test_access
@@ -292,3 +294,64 @@ async def sends_only_if_told(copy, receiver, text, folder):
         assert receiver.taken == before
         async with Receiver() as tester, relaying(client, folder, tester.table(), allows_copy=True):
             await tester.wait("only-a-test")
+
+
+@pytest.mark.parametrize(
+    ("is_kept", "lease", "expected_s"),
+    [
+        (True, None, 10),
+        (False, None, float("inf")),
+        (True, ClusterLease(2, 1.5), 1.5),
+        (True, ClusterLease(8, 7), 4),
+        (True, ClusterLease(20, 12), 2),
+        (True, ClusterLease(60, 59), 10),
+        (False, ClusterLease(60, 59), 44),
+    ],
+)
+def test_a_relay_leaves_its_receiver_time_to_answer_within_the_lease_of_the_cluster(is_kept, lease, expected_s):
+    assert sending_time_s(RelayReply(is_kept=is_kept, cluster_lease=lease)) == expected_s
+
+
+@pytest.mark.long
+def test_a_relay_may_not_send_once_the_lease_of_its_cluster_has_ended(run_cluster, tmp_path):  # noqa: F811
+    (target := tmp_path / "target").mkdir()
+
+    async def scenario():
+        async with run_cluster(f"{STEADY}{backup_to(target)}lease_s = 2\n") as cluster, Receiver() as shop:
+            nodes = cluster.nodes.values()
+            async with (
+                AsyncClient(cluster.config.client_addresses) as client,
+                relaying(client, tmp_path / "relay", shop.table()) as relay,
+            ):
+                await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
+                await until(lambda: shop.taken)
+
+                target.rename(tmp_path / "unmounted")
+                await until(lambda: not any(node.fence.may_acknowledge() for node in nodes))
+                assert not relay.followers[0].position.is_held
+
+                (tmp_path / "unmounted").rename(target)
+                await pay(client, "t1")
+                await shop.wait("t1")
+
+    run_scenario(scenario)
+
+
+def test_the_lease_of_a_relay_ends_while_its_machine_is_paused(run_cluster, tmp_path, monkeypatch):  # noqa: F811
+    wall_ns, steps_ns = time.time_ns, []
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: wall_ns() + sum(steps_ns))
+        position = Position(tmp_path / "webhook.shop", target="ab", holder="host/1")
+    position.progress.cursor = "start"
+
+    async def scenario():
+        async with run_cluster(STEADY) as cluster, AsyncClient(cluster.config.client_addresses) as client:
+            await cluster.leader()
+            await position.report(client)
+            assert position.is_held
+
+            steps_ns.append(60 * 10**9)
+
+            assert (position.is_held, position.is_due) == (False, True)
+
+    run_scenario(scenario)

@@ -22,6 +22,7 @@ from typing import Final
 
 from raftpay.errors import CorruptionError, StorageError
 from raftpay.log import log_line
+from raftpay.operations.relays import ClusterLease
 from raftpay.recovery.live.lanes import Lane, rest
 from raftpay.recovery.live.shipping import Shipping
 from raftpay.recovery.live.target import Target
@@ -75,6 +76,14 @@ class Fence:
         if self._lease_s:
             return self._lease_now_s() < self._lease_end_s(self._lease_s)
         return self._is_look_recent() or (self._looked_s > -math.inf and self._now_s() > self._looking_s + _ANSWER_S)
+
+    @property
+    def lease(self) -> ClusterLease | None:
+        """None if this ledger needs no lease."""
+        if not self._lease_s or self._machine.epoch.is_copy:
+            return None
+        left_s = self._lease_end_s(self._lease_s) - self._lease_now_s() if self.may_acknowledge() else 0.0
+        return ClusterLease(self._lease_s, left_s)
 
     def _lease_end_s(self, lease_s: float) -> float:
         return min(self._looked_s, self._shipping.acknowledged_s) + lease_s
