@@ -162,7 +162,9 @@ class Gateway:
             raise problem(
                 "precondition", "found If-Match, but nothing here has an ETag: leave it out", field="If-Match"
             )
-        call = Call(request, id_, client, self._feeds, self._doctors, limits, self._unread_bytes, token)
+        call = Call(
+            request, id_, client, self._feeds, self._doctors, limits, self._unread_bytes, token, self._admission.lineage
+        )
         length = self._reserve(call, route) if "body" in route.types else 0
         clients.hold(client)
         try:

@@ -52,6 +52,8 @@ class Call(msgspec.Struct):
     limits: Limits
     unread: Shares
     token: str
+    # The lineage that this gateway last knew to be admitted.
+    admitted_lineage: int
     status: int = 200
     headers: dict[str, str] = {}
     _stream: web.StreamResponse | None = None

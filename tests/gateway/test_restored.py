@@ -32,12 +32,14 @@ def after(addresses, old_lineage, old_cursor):
         lineage = web.get("/v1/cluster")["lineage"]
         assert web.get("/v1/accounts/b")["balance"] == "1"
         assert web.pay("t2", "a", "b", 1).verdict == REFUSED
+        assert not web.get("/v1/cluster")["takes_payments"]
         assert web("GET", f"/v1/changes?after={old_cursor}").verdict[:2] == (410, "cursor")
         assert web("GET", f"/v1/changes/stream?after={old_cursor}").verdict[:2] == (410, "cursor")
         assert web("PUT", "/v1/transfers/t2", body, Raftpay_Lineage=lineage).status == 201
     with in_thread(Options(addresses, lineage=int(lineage))) as web:
         assert web("PUT", "/v1/transfers/t3", body, Raftpay_Lineage=old_lineage).verdict == REFUSED
         assert web.pay("t3", "a", "b", 1).headers["Raftpay-Lineage"] == lineage != old_lineage
+        assert web.get("/v1/cluster")["takes_payments"]
 
 
 @pytest.mark.long
@@ -62,6 +64,7 @@ def admitting(web, addresses):
     with in_thread(Options(addresses)) as other, Client(addresses) as client:
         assert (other.pay("t2", "a", "b", 1).verdict, client.opening().epoch.is_admitted) == (REFUSED, False)
         client.admit_writes()
+        assert other.get("/v1/cluster")["takes_payments"]
         paid = [gateway.pay("t2", "a", "b", 1) for gateway in (web, other)]
         lineage = str(client.opening().epoch.lineage)
         assert [(one.status, one.headers["Raftpay-Lineage"]) for one in paid] == [(201, lineage), (200, lineage)]

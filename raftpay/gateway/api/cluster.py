@@ -14,6 +14,7 @@ from raftpay.health.observed import Observed
 from raftpay.health.signs import takes_payments
 from raftpay.indicators import SAMPLES_MAX
 from raftpay.money.units import decimals_of
+from raftpay.operations import EpochInfo
 from raftpay.operations.relays import EndpointInfo
 from raftpay.times import timestamp_of
 
@@ -39,7 +40,7 @@ class ClusterView(Struct):
 
     id: str | None
     leader: str | None
-    takes_payments: bool
+    takes_payments: Annotated[bool, Meta(description="Also false after a restore, until writes are admitted.")]
     lineage: Annotated[str | None, Meta(description="Changes with each restore that may have lost payments.")]
     accounts: int | None
     transfers: int | None
@@ -94,6 +95,11 @@ def _node_view(node: Observed, commit_index: int) -> NodeView:
     return NodeView(node.name, node.address, node.zone, node.is_voter, *details, is_spare=node.is_spare)
 
 
+def _is_admitted(epoch: EpochInfo, call: Call) -> bool:
+    """Whether this gateway passes on a write that names no lineage."""
+    return epoch.lineage == call.admitted_lineage or bool(epoch.lineage and epoch.is_admitted)
+
+
 @route("GET", "/v1/cluster")
 async def get_cluster(call: Call) -> ClusterView:
     """Get the nodes, the leader, and the age of the backup."""
@@ -105,7 +111,7 @@ async def get_cluster(call: Call) -> ClusterView:
     return ClusterView(
         id=best.cluster_id if best else None,
         leader=diagnosis.leader,
-        takes_payments=bool(leader and takes_payments(leader)),
+        takes_payments=bool(leader and takes_payments(leader) and _is_admitted(leader.epoch, call)),
         lineage=str(best.epoch.lineage) if best else None,
         accounts=best.accounts if best else None,
         transfers=best.transfers if best else None,
