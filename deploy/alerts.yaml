@@ -275,6 +275,14 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value | humanizeDuration }}"
           runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#clock"
+      - alert: RaftpayLedgerTimeAhead
+        expr: >-
+          max by (job) (raftpay_condition{condition="ledger_time_ahead"} == 1)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }}: the ledger's time is ahead of the clocks"
+          runbook_url: "{{ $externalLabels.raftpay_docs }}docs/reference/conditions.md#ledger_time_ahead"
       - alert: RaftpayNotReady
         expr: >-
           raftpay_is_ready == 0

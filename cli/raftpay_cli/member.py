@@ -192,7 +192,9 @@ def _tables(found: MemberList) -> Iterator[Table | Text]:
     )
     for one in found.members:
         reached = word("yes" if one.connected else "no")
-        log_up_to = "" if one.match_index is None else f"{one.match_index:,}"
+        # A leader assumes entry 1 until the member has answered it.
+        is_unknown = one.match_index is None or (one.match_index <= 1 and not one.connected)
+        log_up_to = "" if is_unknown else f"{one.match_index:,}"
         shown.add_row(one.name, one.peer, one.client, _standing(one, found), reached, log_up_to)
     yield shown
 

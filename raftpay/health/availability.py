@@ -45,12 +45,22 @@ def absences(moment: Moment) -> Iterator[Finding]:
             "node_down",
             node.name,
             (f"It does not answer at {node.address}" if moment.is_present else "It took no samples")
-            + (f", and the others last heard from it {span(max(1, moment.time_s - heard_s))} ago." if heard_s else ".")
+            + _silence(moment, node)
             + _outlook(moment, node),
             since_s=min(heard_s, node.silent_since_s or heard_s) if heard_s else None,
             effect=STOPPED if margin < 0 else effect,
             why=[f"silent for more than {PATIENCE_S:g} s, or with no node left that could tell for how long"],
         )
+
+
+def _silence(moment: Moment, node: Observed) -> str:
+    """Return the end of the sentence about a node that is down."""
+    replied_s, listening_s = _contact_s(moment, node)
+    if replied_s:
+        return f", and the others last heard from it {span(max(1, moment.time_s - replied_s))} ago."
+    if listening_s:
+        return f", and the others have not heard from it for at least {span(max(1, moment.time_s - listening_s))}."
+    return "."
 
 
 def _outlook(moment: Moment, node: Observed) -> str:
@@ -84,6 +94,12 @@ def _is_heard_now(moment: Moment, node: Observed) -> bool:
 
 def _heard_s(moment: Moment, node: Observed) -> float:
     """When another node last had a reply from it; failing that, since when they have listened; or 0."""
+    replied_s, listening_s = _contact_s(moment, node)
+    return replied_s or listening_s
+
+
+def _contact_s(moment: Moment, node: Observed) -> tuple[float, float]:
+    """Return when another node last had a reply from it, and when their samples begin. Either is 0 if unknown."""
     heard, listening = [], []
     for other in moment.others(node):
         past = [sample for sample in moment.past(other) if node.name in sample.peers]
@@ -92,7 +108,7 @@ def _heard_s(moment: Moment, node: Observed) -> float:
         last = next((sample for sample in reversed(past) if sign(sample.peers[node.name])), None)
         heard += [] if last is None else [other.time_of(last)]
         listening += [other.time_of(sample) - sample.span_s for sample in past[:1]]
-    return max(heard, default=min(listening, default=0.0))
+    return max(heard, default=0.0), min(listening, default=0.0)
 
 
 def _no_quorum(moment: Moment, down: list[Observed], *, has_majority: bool) -> Finding:

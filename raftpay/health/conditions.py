@@ -392,6 +392,16 @@ CONDITIONS: Final = {
         effect="Timestamps and expiries stay within `error_max_s` while a majority of the clocks is right.",
         cause=Cause.CLOCK,
     ),
+    "ledger_time_ahead": HealthCondition(
+        "the ledger's time is ahead of the clocks",
+        Alert("LedgerTimeAhead", "2m"),
+        "Check the clocks of all nodes (`timedatectl`, `chronyc tracking`), and correct them if they are behind. If "
+        "they are right, wait: the ledger's time runs 10% slow until they have caught up.",
+        when="Most clocks were set back by more than `error_max_s`. The ledger's time never goes back.",
+        effect="New payments get later times than the clocks show, and new holds last a ninth longer.",
+        cause=Cause.CLOCK,
+        sign=signs.ledger_time_ahead,
+    ),
     "lagging": HealthCondition(
         "{node} lags behind",
         Alert(

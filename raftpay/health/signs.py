@@ -41,6 +41,12 @@ def not_admitted(status: NodeStatus) -> str:
     return f"Payments made after {utc_text(epoch.time)} UTC may have been lost" if is_waiting else ""
 
 
+def ledger_time_ahead(status: NodeStatus) -> str:
+    if not status.leads or status.ledger_ahead_s <= status.clock_error_max_s:
+        return ""
+    return f"Its last entry is dated {utc_text(status.ledger_time)} UTC, {span(status.ledger_ahead_s)} ahead of them"
+
+
 def maintenance(status: NodeStatus) -> str:
     if not status.leads:
         return ""

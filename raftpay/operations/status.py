@@ -85,6 +85,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
         rebuilt.
     ledger_time: of the last event applied, nanoseconds since the epoch.
     clock_offset_s: how far its machine's clock is ahead of the cluster's time; None if unknown.
+    ledger_ahead_s: how far ledger_time is ahead of the cluster's time; 0 if it is not, or that is unknown.
     clock_error_max_s: from the cluster file; a clock that is off by more than half of it is wrong.
     scrub: the damage found on its disk. founding_id: the bootstrap id of its data, 0 for none.
     standing: of its ledger: `live`, `unconfirmed` (the backup target may name a successor), `unopened`, `fenced` (its
@@ -153,6 +154,7 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     automatic: list[AutomaticStep] = []
     replacement: str = ""
     spare_problem: str = ""
+    ledger_ahead_s: float = 0.0
     data_directory: str
     pid: int
 

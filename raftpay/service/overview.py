@@ -138,6 +138,7 @@ class Overview:
             command_version=raft.command_version,
             members_index=raft.members_index,
             ledger_time=ledger.time,
+            ledger_ahead_s=max(0, ledger.time - (raft.notes.clocks.agreed_ns or ledger.time)) / 1e9,
             clock_offset_s=_seconds(clocks.get(self._name)),
             clock_error_max_s=self._config.clocks.error_max_s,
             accounts=ledger.account_count,

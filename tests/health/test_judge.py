@@ -115,6 +115,7 @@ REPORTED = [
     ("standby_orphaned", 0, lambda s: standby(s, "replaced", is_orphaned=True)),
     ("standby_unusable", 0, lambda s: standby(s, has_other_cas=True)),
     ("standby_uninformed", 0, lambda s: standby(s).says("n2", **UNINFORMED)),
+    ("ledger_time_ahead", 0, lambda s: s.says(ALL, ledger_ahead_s=7200.0)),
     ("promotion_held_back", 0, lambda s: armed(s, "armed", "start n3")),
     ("maintenance", 0, lambda s: armed(s, "paused", "it is paused")),
     (None, 0, lambda s: armed(s, "armed", "")),
@@ -330,3 +331,10 @@ def test_the_past_is_told_after_it_has_ended():
     assert (disk.until_s, down.until_s) == pytest.approx((START_S + 53, START_S + 101), abs=5)
     assert [one.cause for one in in_hindsight(story.nodes, START_S + 23, story.now_s).findings] == ["slow_disk"]
     assert in_hindsight(story.nodes, START_S + 16, story.now_s).findings == []
+
+
+@pytest.mark.parametrize(("first", "words"), [(0, "have not heard from it for at least"), (80, "last heard from it")])
+def test_a_node_is_said_to_have_been_heard_only_if_it_was(first, words):
+    (found,) = Story().down("n3", first).diagnosis().findings
+
+    assert words in found.evidence

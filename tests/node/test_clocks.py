@@ -113,3 +113,16 @@ def test_where_a_majority_was_wrong_new_holds_expire_all_the_same(run_clocks: Ru
             assert 364 < ahead_s(leader) / DAY_S < 365
 
     run_scenario(scenario)
+
+
+def test_the_status_shows_that_all_clocks_were_set_back(run_clocks: RunClocks) -> None:
+    async def scenario() -> None:
+        async with run_clocks() as (cluster, clocks, _):
+            overview = (await cluster.leader()).service.overview
+            assert overview.status().ledger_ahead_s < 1
+
+            clocks.ahead_ns.subtract(dict.fromkeys(cluster.nodes, DAY_S * 10**9))
+
+            await until(lambda: round(overview.status().ledger_ahead_s / DAY_S) == 1)
+
+    run_scenario(scenario)
