@@ -134,7 +134,7 @@ def _tables(plan: Plan) -> Iterator[Table | str]:
         shown.add_row(kind, f"{tally.count:,}", amounts, first if len(first) <= _FIRST_LENGTH_MAX else tally.first[0])
     yield shown if plan.count else "There is nothing to bring back."
     if REDATED in plan.kinds:
-        yield f'"{REDATED}": their period has been closed in the new ledger, and its figures stay as they are.'
+        yield f'"{REDATED}": their period has been closed since, or they reverse a payment that counts on a later day.'
     yield from _listed("stays out", plan.omitted)
     yield from _listed("left to you", plan.left)
 

@@ -9,9 +9,23 @@ import pytest
 from msgspec.structs import replace
 
 from raftpay.errors import OutcomeUnknown
-from raftpay.ledger import TIME_MAX, Act, Command, CreateAccounts, Ledger, Operate, OperatorAction, Transfer, days
+from raftpay.ledger import (
+    TIME_MAX,
+    Act,
+    Command,
+    CreateAccounts,
+    CreateTransactions,
+    CreateTransferResult,
+    Ledger,
+    Operate,
+    OperatorAction,
+    Transaction,
+    Transfer,
+    days,
+)
 from raftpay.ledger.tables.books import CLOSING, CLOSING_DEBIT
 from raftpay.ledger.transfers import ADJUST, FORCED, KEEP_REST, POST, REVERSAL, TAKE_REST, VOID
+from raftpay.ledger.types import Replay
 from raftpay.recovery.reconcile.missing import Choices, all_missing, events_since
 from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
 from raftpay.recovery.reconcile.replaying import Plan, bring_back, kept_in, read_from, summed_up
@@ -186,6 +200,77 @@ def test_a_month_that_was_closed_since_keeps_its_figures_and_the_plan_says_so():
 
     assert (rest.count, rest.left, named(rest.omitted)) == (0, [], [str(LAST)])
     assert new.lookup_transfers(["paid"])[0].value_date is None
+
+
+DATED = replace(PAID, value_date=LAST)
+REFUND = Transfer("refund", "", "", 100, flags=REVERSAL, target_id="paid")
+
+
+def days_later(lost, since):
+    """Both ledgers go on three days after the end of the month."""
+    old, new = parted([])
+    for ledger, requests in ((old, lost), (new, since)):
+        send(ledger, *requests, after=(days.day_number(LAST) + 3) * DAY)
+    return old, new
+
+
+def result_of(ledger, request):
+    return CreateTransferResult(send(ledger, request)[0].results[0]).wire_name
+
+
+@pytest.mark.parametrize("form", [lambda one: one, lambda one: CreateTransactions([Transaction("sale", [one])])])
+def test_the_repeat_of_a_payment_that_was_moved_to_today_exists(form):
+    old, new = days_later([form(DATED)], [LOCK, OTHER])
+
+    applied(old, new)
+
+    assert (new.lookup_transfers(["paid"])[0].value_date, result_of(new, form(DATED))) == (None, "exists")
+    assert result_of(new, form(replace(DATED, value_date=date(2028, 1, 30)))).startswith("exists_with_different")
+    assert result_of(new, replace(OTHER, value_date=LAST)) == "exists_with_different_value_date"
+
+
+def test_a_replay_of_version_5_does_not_record_what_it_moved():
+    old, new = days_later([DATED], [LOCK])
+    before = {*new.settings}
+
+    new.apply(Command(new.time + 1, [Replay([one.step for one in plan_of(old, new)], new.time, "eve")]), version=5)
+
+    assert (has(new, "paid"), {*new.settings} - before - {"ledger/cards"}) == (["paid"], {"recovery/replayed"})
+
+
+@pytest.mark.parametrize(("since", "moved"), [(LOCK, ["paid", "refund"]), (PAID, ["refund"])])
+def test_a_refund_is_moved_to_today_if_its_payment_counts_later_now(since, moved):
+    refund = replace(REFUND, value_date=date(2028, 2, 1))
+    old, new = days_later([DATED, refund], [since])
+    assert summed_up(plan_of(old, new)).kinds["moved to today"].first == moved
+
+    assert applied(old, new) == ([], Plan())
+    assert (new.lookup_transfers(["refund"])[0].value_date, result_of(new, refund)) == (None, "exists")
+
+
+def test_all_legs_of_a_transaction_move_with_its_refund():
+    legs = [replace(leg, value_date=date(2028, 2, 1)) for leg in (OTHER, REFUND)]
+    old, new = days_later([DATED, whole := CreateTransactions([Transaction("return", legs)])], [LOCK])
+
+    assert (applied(old, new), result_of(new, whole)) == (([], Plan()), "exists")
+    assert [one.value_date for one in new.lookup_transfers(["other", "refund"])] == [None, None]
+
+
+def test_a_refund_that_was_reversed_and_made_again_comes_back():
+    old, new = parted(
+        [REFUND, replace(REFUND, id="won", target_id="refund"), replace(REFUND, id="again")], shared=[PAID]
+    )
+
+    assert (applied(old, new), accounts(new), has(new, "again")) == (([], Plan()), accounts(old), ["again"])
+
+
+def test_a_closing_that_a_new_hold_prevents_is_listed():
+    closing = [replace(HOLD, flags=HOLD.flags | CLOSING_DEBIT), replace(RELEASE, id="final", flags=POST | FORCED)]
+    old, new = parted([CreateTransactions([Transaction("close", closing)])], [replace(HOLD, id="check", amount=0)])
+
+    (refused,), rest = applied(old, new)
+
+    assert (refused.ids[0], "account_not_empty" in refused.why, rest.count) == ("close", True, 1)
 
 
 def test_the_files_have_a_hold_that_was_partly_captured_and_then_released(tmp_path):

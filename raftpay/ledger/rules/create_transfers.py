@@ -12,10 +12,11 @@ A logged command keeps its meaning for ever, so version 1 commands follow the ve
 
 Version 4 adds metadata, MAKER_ONLY and the rules of permissions.py. Version 5 adds value dates and the CARD_FLAGS.
 
-Version 6 changes three rules:
+Version 6 changes these rules:
 1. what is left to refund of a transfer is its amount less its net refund (tables/reversed_amounts.py);
 2. a reversal may not have a value date before the day on which its target counts;
-3. an open hold keeps an account from being closed permanently even if it reserves nothing.
+3. an open hold keeps an account from being closed permanently even if it reserves nothing;
+4. a transfer whose value date a replay has dropped may be repeated with that date (redated.py).
 """
 
 from itertools import islice
@@ -29,6 +30,7 @@ from raftpay.ledger.results import CreateTransferResult, Result, ResultClass
 from raftpay.ledger.row import Movement
 from raftpay.ledger.rules.forms import is_id
 from raftpay.ledger.rules.permissions import MAKER_ONLY, OF_FOREIGN_CREDIT, Target, is_theirs, is_visible, may_target
+from raftpay.ledger.rules.redated import was_redated
 from raftpay.ledger.rules.transfer_form import BALANCING, BALANCING_CREDIT, BALANCING_DEBIT, HAS_TARGET, check_form
 from raftpay.ledger.successors import captured_before, has_successor, hold_id
 from raftpay.ledger.tables.accounts import CLOSED, FROZEN, LIMITS_CREDITS, LIMITS_DEBITS
@@ -208,7 +210,9 @@ class TransferCreator:
             return CreateTransferResult.EXISTS_WITH_DIFFERENT_METADATA
         if event.value_date is not None:
             day = found.value_date or self._books.calendar.day_of(found.timestamp)
-            if day_number(event.value_date) != day:
+            asked = day_number(event.value_date)
+            is_redated = self.version >= NET_REFUNDS_VERSION and was_redated(self._books.settings, found, asked)
+            if asked != day and not is_redated:
                 return CreateTransferResult.EXISTS_WITH_DIFFERENT_VALUE_DATE
         return CreateTransferResult.EXISTS
 

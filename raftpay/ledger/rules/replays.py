@@ -11,7 +11,7 @@ reconcile/replaying.py plans the steps, and ledger.py calls this. Every step obe
 6. Notes have no ids, so a replay does nothing if another has taken effect since it was planned.
 7. A transfer without a value date gets the day of its first booking, unless it is booked on that day again. A value
    date in a period that has been closed since is dropped, so the transfer counts today. Since version 6, so is that of
-   a reversal whose target now counts on a later day.
+   a reversal whose target now counts on a later day, and with it those of the other legs of its transaction.
 """
 
 from collections.abc import Sequence
@@ -19,7 +19,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, date_of
+from raftpay.ledger.days import DAY_MAX, PERIOD_SETTINGS, date_of, day_number
 from raftpay.ledger.metadata import pairs_of, text_of
 from raftpay.ledger.notes import Details, NoteKind
 from raftpay.ledger.results import CreateAccountResult, CreateTransferResult
@@ -31,13 +31,15 @@ from raftpay.ledger.rules.create_transactions import TransactionCreator
 from raftpay.ledger.rules.create_transfers import CREATED, TransferCreator
 from raftpay.ledger.rules.forms import is_id
 from raftpay.ledger.rules.operate import operate, update_account
+from raftpay.ledger.rules.redated import note_redated
 from raftpay.ledger.rules.transfer_form import BALANCING
 from raftpay.ledger.tables.books import IMPORTED, Books
 from raftpay.ledger.tables.pendings import expiry_of
-from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST, VOID
+from raftpay.ledger.transfers import ADJUST, KEEP_REST, PENDING, POST, REVERSAL, VOID
 from raftpay.ledger.types import (
     ID_LENGTH_MAX,
     LEGS_MAX,
+    NET_REFUNDS_VERSION,
     Account,
     Act,
     CreateAccounts,
@@ -131,11 +133,18 @@ class _Replayer:
         self._transfers.first_day = step.day
         if result := self._make(step, time):
             return result
+        if self._transfers.version >= NET_REFUNDS_VERSION:
+            self._note_dropped_dates(step)
         expired = set(step.expired)
         for event in step.transfers:
             if event.id in expired and (hold := self._timed_hold(event.target_id or event.id)):
                 self._books.expire(hold, last)
         return CREATED
+
+    def _note_dropped_dates(self, step: Step) -> None:
+        for event in step.transfers:
+            if event.value_date and (row := self._books.transfers.find(event.id)) and not row.value_date:
+                note_redated(self._books.settings, row, day_number(event.value_date))
 
     def _timed_hold(self, id_: str) -> Movement | None:
         """If it is open, and has a timeout."""
@@ -154,7 +163,11 @@ class _Replayer:
             case CreateTransfers():
                 return _chain(self._transfers, asked.events, time)
             case CreateTransactions():
-                return self._transactions.create_again(asked.events[0], time)
+                (event,) = asked.events
+                if any(self._transfers.is_reversal_moved(leg, time) for leg in event.legs):
+                    self._transfers.first_day = 0
+                    event = replace(event, legs=[replace(leg, value_date=None) for leg in event.legs])
+                return self._transactions.create_again(event, time)
             case Operate():
                 return operate(books, asked, step.time)
             case UpdateAccount():
@@ -208,6 +221,13 @@ class _Transfers(TransferCreator):
         if not result and event.flags & BALANCING and self._transfers.open.amounts[-1] != event.amount:
             return _R.EXCEEDS_CREDITS if event.flags & TransferFlag.BALANCING_DEBIT else _R.EXCEEDS_DEBITS
         return result
+
+    def is_reversal_moved(self, event: Transfer, time: int) -> bool:
+        """Whether it is a reversal that cannot count on its old day."""
+        if self.version < NET_REFUNDS_VERSION or not event.flags & REVERSAL:
+            return False
+        day = event.value_date or (date_of(self.first_day) if 0 < self.first_day < DAY_MAX else None)
+        return bool(self._check_value_date(replace(event, value_date=day), time))
 
     def _keeps_its_date(self, event: Transfer, time: int) -> bool:
         rows = map(self._accounts.rows.get, (event.debit_account, event.credit_account))

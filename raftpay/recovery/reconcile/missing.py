@@ -210,6 +210,8 @@ class _Planner(Comparison):
         self._today = self._calendar.day_of(choices.now_ns)
         # The lost captures of the current page whose holds were posted or voided in the new ledger, and those holds.
         self._ended_holds: dict[str, TransferRecord] = {}
+        # The transfers of the old ledger that count, or will count, on another day in the new one, with that day.
+        self._new_days: dict[str, int] = {}
 
     def items(self) -> Iterator[Item]:
         for records in pages(self._new.query_transfers, TransferQuery(time_from=self._since, limit=QUERY_LIMIT_MAX)):
@@ -269,6 +271,17 @@ class _Planner(Comparison):
         super()._note(now, then)
         if len(days := {self._counted_on(now), DAY_MAX if then is None else self._counted_on(then)}) > 1:
             self._differs_from = min(self._differs_from, *days)
+            if then is not None:
+                self._new_days[now.id] = self._counted_on(now)
+
+    def _moves_to_today(self, record: TransferRecord) -> bool:
+        """Whether its old day is closed now, or is before the day of the transfer that it reverses."""
+        day, earliest = self._counted_on(record), 0
+        if day >= self._today:
+            return False
+        if record.flags & REVERSAL and (target := self._old.lookup_transfers([record.target_id])[0]):
+            earliest = self._new_days.get(target.id, self._counted_on(target))
+        return day <= self._closed or day < earliest
 
     @cached_property
     def _closed(self) -> int:
@@ -424,7 +437,8 @@ class _Planner(Comparison):
         records = [leg.record for leg in legs]
         ids = [*([whole.id] if whole else []), *(record.id for record in records)]
         kind, day = _kind_of(records, whole), min(map(self._counted_on, records))
-        if day < self._today and day <= self._closed:
+        if moved := [record.id for record in records if self._moves_to_today(record)]:
+            self._new_days.update(dict.fromkeys(ids if whole else moved, self._today))
             kind, self._differs_from = REDATED, min(self._differs_from, day)
         item = Item(kind, ids, self._made_again(records, whole), records=records)
         verdict, why = self._obstacle(legs, revised)
