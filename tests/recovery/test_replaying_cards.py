@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from raftpay.errors import OutcomeUnknown
 from raftpay.ledger import (
     TIME_MAX,
+    Access,
     Act,
     Command,
     CreateAccounts,
@@ -262,6 +263,14 @@ def test_a_refund_that_was_reversed_and_made_again_comes_back():
     )
 
     assert (applied(old, new), accounts(new), has(new, "again")) == (([], Plan()), accounts(old), ["again"])
+
+
+def test_a_payment_keeps_its_day_although_its_maker_may_not_backdate():
+    grant = Act("root", "add_access app payer", Access("app", "payer", b"1").without("backdate"))
+    old, new = over_the_end_of_a_month(grant)
+
+    assert (applied(old, new), by_value_date(new.ledger)) == (([], Plan()), by_value_date(old))
+    assert "backdate" in new.access["app"].withheld
 
 
 def test_a_closing_that_a_new_hold_prevents_is_listed():
