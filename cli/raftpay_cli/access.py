@@ -52,7 +52,7 @@ def list_access(settings: Settings) -> int:
     type=click.Choice(get_args(Right)),
     multiple=True,
     help="Withhold a right from a payer with --accounts: to post or void holds in its favour (capture), or to change "
-    "the metadata of its accounts. May be repeated.",
+    "the metadata of its accounts. From any payer: to send value dates and imports (backdate). May be repeated.",
 )
 @click.option(
     "--with",
@@ -95,8 +95,10 @@ def add(
             f"--accounts: found {accounts!r}, expected the start of account ids, such as shop:. Is a variable not set? "
             "For all accounts, leave the option out"
         )
-    if without and (role != "payer" or not accounts):
-        raise click.UsageError("--without needs --role payer and --accounts")
+    if set(without) - {"backdate"} and (role != "payer" or not accounts):
+        raise click.UsageError("--without needs --role payer and --accounts to withhold capture or metadata")
+    if without and role != "payer":
+        raise click.UsageError("--without backdate needs --role payer")
     if "relay" in extra and role != "reader":
         raise click.UsageError("--with relay needs --role reader")
     if "force" in extra and (role != "payer" or accounts):

@@ -154,7 +154,7 @@ class Admin(Core):
 
         accounts: limits the role to accounts whose ids begin with this. Leave it out for all accounts: "" is refused.
         without: rights to withhold from such a payer: "capture" (to post or void holds in its favour), "metadata" (to
-            change that of its accounts).
+            change that of its accounts). From any payer: "backdate" (to send value dates and imports).
         extra: a right to add: "force" to a payer for all accounts (to send FORCED transfers), or "relay" to a reader
             (to keep a relay's positions in the cluster).
         token: one from `raftpay.client.ids.new_token`, if you want to store it before it becomes valid.

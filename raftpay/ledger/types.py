@@ -23,6 +23,8 @@ SETTINGS_VERSION: Final = 5
 CARDS_VERSION: Final = 5
 # The first version in which a refund that was reversed can be made again. create_transfers.py lists its other rules.
 NET_REFUNDS_VERSION: Final = 6
+# The first version whose leaders all refuse to back-date for a token that lacks the right.
+BACKDATE_RIGHT_VERSION: Final = 6
 
 AMOUNT_MAX: Final = 2**63 - 1
 TIME_MAX: Final = 2**63 - 1
@@ -49,7 +51,8 @@ ACTS: Final = "raftpay acts"
 # Checked on decoding rather than by a result: a negative number has no meaning in these fields.
 Unsigned = Annotated[int, Meta(ge=0)]
 # What can be withheld from a limited payer: to end holds in its favour, and to change the metadata of its accounts.
-Right = Literal["capture", "metadata"]
+# From any payer: to send value dates and imports, which change the figures of past days.
+Right = Literal["capture", "metadata", "backdate"]
 # What no role includes: FORCED transfers, for a payer for all accounts; storing a relay's positions, for a reader.
 ExtraRight = Literal["force", "relay"]
 
@@ -244,7 +247,7 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
     """What the bearer of a name may do. The ledger only keeps it, so that all nodes go by the same list.
 
     role: the value of an operations.Role; "" once access was taken back. A name is never used again after that.
-        Since version 5, each right that is withheld follows it after " -", as in "payer -capture", or each
+        Since version 5, each right that is withheld follows it after " -", as in "payer -capture", and then each
         extra right after " +".
     token: the SHA-256 of the token by which its bearer is known; empty once access was taken back.
     accounts: the prefix of the only account ids that the role is good for; "" for all. Since version 4 it is kept
@@ -262,7 +265,7 @@ class Access(Struct, frozen=True, array_like=True, tag=5):
 
     @property
     def withheld(self) -> tuple[str, ...]:
-        return tuple(self.role.split(" -")[1:])
+        return tuple(self.role.partition(" +")[0].split(" -")[1:])
 
     @property
     def extra(self) -> tuple[str, ...]:

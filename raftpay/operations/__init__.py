@@ -323,7 +323,7 @@ class NarrowAccess(NewAccess, frozen=True):
     Nodes of 0.3.0 reject these fields, even if they are empty.
     """
 
-    without: Annotated[tuple[Right, ...], Meta(max_length=2)] = ()
+    without: Annotated[tuple[Right, ...], Meta(max_length=3)] = ()
     extra: Annotated[tuple[ExtraRight, ...], Meta(max_length=1)] = ()
 
 

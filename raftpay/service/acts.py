@@ -122,8 +122,12 @@ class Acts:
             raise ProtocolError(f"accounts: found {accounts!r} for the role {role}, which uses no accounts")
         if accounts and not is_id(accounts):
             raise ProtocolError(f"accounts: found {accounts!r}, expected the start of account ids, without spaces")
-        if asked.without and not (accounts and asked.role is Role.PAYER):
-            raise ProtocolError("without: rights can be withheld only from a payer that is limited to some accounts")
+        if set(asked.without) - {"backdate"} and not (accounts and asked.role is Role.PAYER):
+            raise ProtocolError(
+                "without: capture and metadata can be withheld only from a payer that is limited to some accounts"
+            )
+        if asked.without and asked.role is not Role.PAYER:
+            raise ProtocolError(f"without: found the role {role}, but only a payer has the right to back-date")
         if "relay" in asked.extra and asked.role is not Role.READER:
             raise ProtocolError("extra: only a reader can get the right to store a relay's positions")
         if "force" in asked.extra and (accounts or asked.role is not Role.PAYER):

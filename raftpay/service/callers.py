@@ -89,6 +89,12 @@ def may_force(caller: Caller, access: Mapping[str, Access]) -> bool:
     return caller.operations == LOCAL.operations if entry is None else "force" in entry.extra
 
 
+def may_backdate(caller: Caller, access: Mapping[str, Access]) -> bool:
+    """Whether it may send value dates and imports. Every payer may, unless its grant withholds that."""
+    entry = access.get(caller.name)
+    return entry is None or "backdate" not in entry.withheld
+
+
 def may_relay(caller: Caller, access: Mapping[str, Access]) -> bool:
     """Whether it may store a relay's positions. That writes to the log and raises alerts, which no reader may."""
     entry = access.get(caller.name)

@@ -20,7 +20,7 @@ from raftpay.ledger.slices import Slices
 from raftpay.ledger.types import CALLERS_VERSION
 from raftpay.operations import Role
 from raftpay.replica.replica import Replica
-from raftpay.service.callers import current, may_force
+from raftpay.service.callers import current, may_backdate, may_force
 from raftpay.service.calls import FORBIDDEN, TOO_LARGE, UNAVAILABLE, UNSUPPORTED, Call, StandIn
 from raftpay.service.group_commit import TOO_EARLY, GroupCommit
 from raftpay.service.hold_owners import Claims, foreign_hold, with_marks
@@ -58,6 +58,8 @@ class LimitedWrites:
             yield from ()
             self._group_commit.submit(call, request)
 
+        if request.is_dated and self._refuses_dates(call):
+            return
         if current(call.caller, self._ledger.access).accounts:
             # It must not overtake transfers of its connection that are being checked.
             self._reads.submit_local(call, in_turn())
@@ -65,7 +67,7 @@ class LimitedWrites:
             self._group_commit.submit(call, request)
 
     def create_transactions(self, call: Call, request: CheckedRequest) -> None:
-        if request.is_forced and self._refuses_force(call):
+        if (request.is_forced and self._refuses_force(call)) or (request.is_dated and self._refuses_dates(call)):
             return
         call = Receipting(call, request, self._ledger, self._reads)
         prefix = current(call.caller, self._ledger.access).accounts
@@ -83,6 +85,16 @@ class LimitedWrites:
             )
         return not call.is_open
 
+    def _refuses_dates(self, call: Call) -> bool:
+        """Refuse today's date too. Otherwise a request could take effect, and its retry be forbidden after midnight."""
+        if not may_backdate(call.caller, self._ledger.access):
+            call.refuse(
+                FORBIDDEN,
+                f"{call.caller.name} lacks the right to back-date, so it may not send a value date or an import. "
+                "Leave out value_date and IMPORTED to book for today",
+            )
+        return not call.is_open
+
     def refuses_early(self, call: Call, feature: str) -> bool:
         """Refuses the call unless the ledger knows callers. That is not left to group commit: if the version rose while
         a request waits there, it would be logged unchecked.
@@ -95,7 +107,7 @@ class LimitedWrites:
         return not call.is_open
 
     def create_transfers(self, call: Call, request: CheckedRequest) -> None:
-        if request.is_forced and self._refuses_force(call):
+        if (request.is_forced and self._refuses_force(call)) or (request.is_dated and self._refuses_dates(call)):
             return
         access = self._ledger.access
         if access and (prefix := current(call.caller, access).accounts):

@@ -29,6 +29,7 @@ from raftpay.ledger.types import (
     METADATA_BYTES_MAX,
     REFERENCE_LENGTH_MAX,
     Account,
+    AccountFlag,
     Condition,
     Request,
     Transaction,
@@ -48,7 +49,10 @@ _TEXT_LENGTHS: Final = {
     "reference": REFERENCE_LENGTH_MAX,
 }
 
-_LATER_FLAGS: Final = int(TransferFlag.MAKER_ONLY) | CARD_FLAGS
+_IMPORTED: Final = int(TransferFlag.IMPORTED)
+_IMPORTED_ACCOUNT: Final = int(AccountFlag.IMPORTED)
+# The flags that need a later command version or a right.
+_CHECKED_FLAGS: Final = int(TransferFlag.MAKER_ONLY) | CARD_FLAGS | _IMPORTED
 # What needs a later version of commands, the latest first: its scanned flag, its name and that version.
 _FEATURES: Final = (
     *((int(flag), f"the flag {flag.name}", CARDS_VERSION) for flag in TransferFlag(CARD_FLAGS)),
@@ -114,6 +118,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     is_plain: its rows are known to store no metadata, not even that of their targets.
     is_urgent: it is taken also while disks are full, out of their reserves.
     is_forced: one of its transfers is FORCED.
+    is_dated: one of its events has a value date or is imported.
     """
 
     encoded: msgspec.Raw
@@ -129,6 +134,7 @@ class CheckedRequest(msgspec.Struct, frozen=True, gc=False):
     is_plain: bool = False
     is_urgent: bool = False
     is_forced: bool = False
+    is_dated: bool = False
 
     @property
     def weight(self) -> int:
@@ -154,6 +160,7 @@ def check_create_accounts(events: Buffer) -> CheckedRequest:
     except (ValueError, RecursionError) as error:  # ValueError: msgspec's errors and UnicodeDecodeError
         raise ProtocolError(_explain(error, events, Account)) from error
     flags = HAS_METADATA * any(event.metadata for event in accounts)
+    flags |= _IMPORTED * any(event.flags & _IMPORTED_ACCOUNT for event in accounts)
     return _checked(b"\x92\x01" + _cut(events, accounts), len(accounts), flags=flags)
 
 
@@ -162,7 +169,7 @@ def check_create_transfers(events: Buffer) -> CheckedRequest:
     count, flags, _ = scan_transfers(events)
     if count:
         encoded = b"\x92\x02" + events
-        if flags & (HAS_METADATA | HAS_VALUE_DATE | _LATER_FLAGS):
+        if flags & (HAS_METADATA | HAS_VALUE_DATE | _CHECKED_FLAGS):
             if flags & CONTINUING and 2 * count > BATCH_EVENTS_MAX:
                 check_rows(count, successors_max(_transfers_decoder.decode(events)))
             return _checked(encoded, count, flags=flags)
@@ -196,11 +203,11 @@ def check_create_transactions(events: Buffer) -> CheckedRequest:
 
 
 def _flags_of(events: Sequence[Transfer]) -> int:
-    """Those of _FEATURES."""
+    """Those of _FEATURES, and IMPORTED."""
     flags = 0
     for event in events:
         flags |= (
-            event.flags & _LATER_FLAGS | HAS_METADATA * bool(event.metadata) | HAS_VALUE_DATE * bool(event.value_date)
+            event.flags & _CHECKED_FLAGS | HAS_METADATA * bool(event.metadata) | HAS_VALUE_DATE * bool(event.value_date)
         )
     return flags
 
@@ -290,6 +297,7 @@ def _checked(encoded: bytes, event_count: int, feature: str = "", copied: int = 
         heavy_kib=heavy,
         successors=min(event_count, BATCH_EVENTS_MAX - event_count) if flags & CONTINUING else 0,
         is_forced=bool(flags & FORCED),
+        is_dated=bool(flags & (HAS_VALUE_DATE | _IMPORTED)),
     )
 
 

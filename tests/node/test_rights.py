@@ -4,6 +4,7 @@ import asyncio
 from datetime import date
 
 import pytest
+from msgspec.structs import replace
 
 from raftpay import new_id
 from raftpay.client.echoes import EchoClient
@@ -64,6 +65,45 @@ def test_rights_can_be_withheld_one_by_one(tmp_path):
             for wrong in (["refund"], "capture"):
                 with pytest.raises(Rejected, match="without"):
                     await admin.add_access("odd", Role.PAYER, accounts="shop:", without=wrong)
+
+    run_scenario(scenario)
+
+
+@pytest.mark.parametrize("grant", [{"accounts": "shop:"}, {"extra": ["force"]}])
+def test_back_dating_can_be_withheld_from_any_payer(tmp_path, grant):
+    dated = replace(ending(), value_date=date(2001, 1, 31))
+    old = AccountFlag.IMPORTED | AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
+
+    async def scenario():
+        async with with_shop(tmp_path) as ledger:
+            await ledger.admin.create_transfer(INCOMING)
+            token = await ledger.admin.add_access("till", Role.PAYER, without=["backdate"], **grant)
+            async with ledger.client_of(token) as till:
+                for send, event in (
+                    (till.create_transfer, dated),
+                    (till.create_transfer, Transfer("rest", TILL, "a", None, flags=F.TAKE_REST, value_date=date.min)),
+                    (till.create_transfer, Transfer("old", TILL, "shop:old", 1, flags=F.IMPORTED, timestamp=5)),
+                    (till.create_transaction, Transaction("sale", [dated])),
+                    (till.create_account, Account("shop:old", "EUR", flags=old, timestamp=5)),
+                ):
+                    with pytest.raises(Rejected, match="lacks the right to back-date"):
+                        await send(event)
+                # Concurrent calls share requests, and one may not be refused for the sake of another.
+                calls = map(till.create_transfer, (dated, dated, ending(), dated))
+                assert (await asyncio.gather(*calls, return_exceptions=True))[2].result is R.CREATED
+            (entry,) = await ledger.admin.list_access()
+            assert (entry.without, entry.extra) == (("backdate",), tuple(grant.get("extra", ())))
+
+    run_scenario(scenario)
+
+
+def test_back_dating_is_not_withheld_while_a_leader_could_ignore_that(tmp_path, monkeypatch):
+    monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", "0.4.0")
+
+    async def scenario():
+        async with with_shop(tmp_path) as ledger:
+            with pytest.raises(Rejected, match="command version 6"):
+                await ledger.admin.add_access("till", Role.PAYER, without=["backdate"])
 
     run_scenario(scenario)
 

@@ -14,7 +14,17 @@ from raftpay.ledger.internal import NO_CURRENCY
 from raftpay.ledger.results import AccessResult, OperatorResult, Result, SettingResult
 from raftpay.ledger.rules.operate import operate
 from raftpay.ledger.tables.books import Books
-from raftpay.ledger.types import ACTS, Access, Account, AccountFlag, Act, Operate, SetSetting, Transfer
+from raftpay.ledger.types import (
+    ACTS,
+    BACKDATE_RIGHT_VERSION,
+    Access,
+    Account,
+    AccountFlag,
+    Act,
+    Operate,
+    SetSetting,
+    Transfer,
+)
 
 _OTHER_SIDE: Final = "raftpay people"
 
@@ -53,6 +63,8 @@ def withhold_later_rights(books: Books) -> None:
 
 def _set_access(books: Books, entry: Access) -> None:
     books.access[entry.name] = entry
+    if "backdate" in entry.withheld:
+        books.require_version(BACKDATE_RIGHT_VERSION)
     if "force" in entry.extra:
         books.use_cards()
     if entry.withheld or "relay" in entry.extra:
