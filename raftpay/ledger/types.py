@@ -5,11 +5,12 @@ the end with a default, so that entries of older releases stay readable. No rule
 amount is an integer, the ledger says whether it is valid.
 """
 
+import warnings
 from datetime import date
 from enum import IntEnum, IntFlag
-from typing import Annotated, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, StructMeta
 
 # The newest version of commands, and the oldest that this release can still write while other nodes know no newer one.
 # A version fixes what its commands do for ever: changing a rule takes a new version (see create_transfers.py).
@@ -107,7 +108,34 @@ class TransferFlag(IntFlag):
     """Without an amount: empties the debit account, overdraft aside. With REVERSAL: sends back what is left."""
 
 
-class Account(Struct, frozen=True, array_like=True, gc=False):
+_LIMIT_FLAGS: Final = int(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
+_LIMIT_POSITION: Final = 5
+
+
+class _AccountMeta(StructMeta):
+    """Warns of an explicit overdraft_limit of 0 that has no effect. Only the call can tell it from the default.
+
+    A positional 0 that further positional arguments follow is a placeholder. Decoding does not come through here.
+    """
+
+    def __call__(cls, *args: object, **fields: object) -> Any:  # Any: an instance of cls
+        account = super().__call__(*args, **fields)
+        is_given = "overdraft_limit" in fields or len(args) == _LIMIT_POSITION + 1
+        if (
+            is_given
+            and account.overdraft_limit == 0
+            and isinstance(account.flags, int)
+            and not account.flags & _LIMIT_FLAGS
+        ):
+            warnings.warn(
+                "overdraft_limit=0 has no effect without a flag, so this account can be overdrawn without limit. Add "
+                "flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS to forbid overdrafts, or leave overdraft_limit out",
+                stacklevel=2,
+            )
+        return account
+
+
+class Account(Struct, metaclass=_AccountMeta, frozen=True, array_like=True, gc=False):
     """A request to open an account.
 
     id: 1-64 printable ASCII characters without space.
@@ -115,7 +143,8 @@ class Account(Struct, frozen=True, array_like=True, gc=False):
     code: the user's category, 0-65535.
     flags: bits of AccountFlag.
     reference: up to 140 characters.
-    overdraft_limit: minor units, how far below zero a DEBITS_MUST_NOT_EXCEED_CREDITS account may go.
+    overdraft_limit: minor units, how far below zero a DEBITS_MUST_NOT_EXCEED_CREDITS account may go. Without that flag
+        there is no limit, and passing 0 gives a UserWarning.
     timestamp: 0, or with IMPORTED the account's own time in nanoseconds since the epoch.
     metadata: up to 16 pairs of strings, with keys of 1-40 characters and values of up to 255; 8 KiB in all.
     """

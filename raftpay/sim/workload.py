@@ -196,7 +196,9 @@ class Workload:
     def _opening(self) -> Operation:
         flags = [0, 0, AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS]
         accounts = [
-            Account(name, "EUR", flags=flags[place % 3], overdraft_limit=400 if place % 3 == 2 else 0)
+            Account(name, "EUR", flags=flags[2], overdraft_limit=400)
+            if place % 3 == 2
+            else Account(name, "EUR", flags=flags[place % 3])
             for place, name in enumerate(self._accounts)
         ]
         return Operation(accounts=accounts)

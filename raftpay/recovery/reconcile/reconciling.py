@@ -283,7 +283,7 @@ class LostFiles:
             return
         flags = account.flags & ~int(AccountFlag.LINKED | AccountFlag.IMPORTED)
         fields = account.id, account.currency, account.code, flags, account.reference, account.overdraft_limit
-        self._add_to_rest(Account(*fields, metadata=account.metadata), [account.id])
+        self._add_to_rest(Account(*fields, 0, account.metadata), [account.id])
 
     def _add_to_rest(self, event: Event, accounts: Sequence[str]) -> None:
         self.rest.add([line_of(event)], "")
