@@ -84,6 +84,17 @@ def zone_of(text: str) -> tzinfo:
     return _zone(found) if found else UTC
 
 
+def with_offset(text: str, minutes: int) -> str:
+    """Append this offset from UTC to a date or time that names no zone. Any other text is returned unchanged."""
+    try:
+        found = _FORM.fullmatch(_as_iso(text.strip()))
+    except ValueError:
+        return text
+    if found is None or found["utc"] or found["offset"] or found["zone"]:
+        return text
+    return f"{found[0]}{'-' if minutes < 0 else '+'}{abs(minutes) // 60:02}:{abs(minutes) % 60:02}"
+
+
 def _as_iso(text: str) -> str:
     """The text with its date as in ISO 8601, if it starts with one in another form. Raises ValueError."""
     found = next(filter(None, (form.match(text) for form in _DATES)), None)

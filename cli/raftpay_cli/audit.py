@@ -12,7 +12,7 @@ from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import collect, open_client
 from raftpay_cli.output import emit, say, second, table
-from raftpay_cli.periods import period, period_options
+from raftpay_cli.periods import in_zone, period, period_options
 from raftpay_cli.settings import Settings
 
 
@@ -28,13 +28,13 @@ class Entry(msgspec.Struct, frozen=True):
 @period_options
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @pass_settings
-def audit(settings: Settings, begin: str | None, end: str | None, limit: int) -> int:
+def audit(settings: Settings, begin: str | None, end: str | None, limit: int, *, zone: str) -> int:
     """Show who froze accounts, set limits, granted or revoked access, or changed the members; newest first.
 
     A member change is recorded before it is made, so one that then failed is listed too. Without TLS callers
     have no names, and are not listed here. `raftpay tail` shows every change, with who made it.
     """
-    asked = period(begin, end)
+    asked = period(*in_zone(settings, zone, begin, end))
     with open_client(settings) as client:
 
         def within(query: AccountQuery) -> Iterator[Entry]:

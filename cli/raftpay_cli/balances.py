@@ -6,15 +6,17 @@ import click
 from msgspec.structs import asdict
 from rich.table import Table
 
+from raftpay.app.finality import of_sums
 from raftpay.app.periods import sums_as_of
-from raftpay.ledger import ID_LENGTH_MAX, TIME_MAX, BalanceSheet, BalancesQuery
+from raftpay.ledger import ID_LENGTH_MAX, TIME_MAX, BalanceSheet, BalancesQuery, GroupTotals
+from raftpay.ledger.internal import FILES, NO_CURRENCY, RUNS
 from raftpay.payments.report_csv import GROUP_COLUMNS, group_cells
 from raftpay_cli.amounts import decimals
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, emit_csv, say, second, table
-from raftpay_cli.periods import as_options, by_option
+from raftpay_cli.periods import as_options, by_option, in_zone, printed_notice, zone_option
 from raftpay_cli.settings import Settings
 
 # A table is measured before it is printed, which is slow.
@@ -30,6 +32,7 @@ _TABLE_GROUPS_MAX = 1000
     help="A line for each group of the first so many parts of the id, split at colons. Default: one total.",
 )
 @click.option("--at", metavar="DATE", help="A past instant, or the end of a day. UTC if no zone is given.")
+@zone_option
 @by_option
 @click.option("--position", default="", help="From the --json of an earlier answer: read the same state of the ledger.")
 @click.option(
@@ -41,7 +44,9 @@ _TABLE_GROUPS_MAX = 1000
     help=f"text shows the first {_TABLE_GROUPS_MAX:,} groups; csv and --json have all.",
 )
 @pass_settings
-def balances(settings: Settings, prefix: str, depth: int, at: str | None, *, by: str, position: str, form: str) -> int:
+def balances(
+    settings: Settings, prefix: str, depth: int, at: str | None, *, zone: str, by: str, position: str, form: str
+) -> int:
     """Sum the accounts whose ids begin with PREFIX, or all, at one instant.
 
     \b
@@ -53,30 +58,47 @@ def balances(settings: Settings, prefix: str, depth: int, at: str | None, *, by:
     if settings.is_json and form != "text":
         raise click.UsageError(f"--json and --format {form} cannot be combined")
     limit = None if settings.is_json or form == "csv" else _TABLE_GROUPS_MAX
+    if by == "booking":
+        (at,) = in_zone(settings, zone, at)
     with as_options():
         query = sums_as_of(BalancesQuery(prefix, depth, position=position, limit=limit), at, by_value=by == "value")
     with open_client(settings, follows_switch=True) as client:
+        lock = client.period()
         sheet = client.balances(query)
+    finality = of_sums(lock, query)
+    notice = printed_notice(lock, finality)
     if form == "csv":
         emit_csv(GROUP_COLUMNS, (group_cells(line, decimals(line.currency)) for line in sheet.items))
+        if notice and not finality.is_final:
+            say(notice)
     else:
         lines = [{**asdict(line), "balance": line.balance} for line in sheet.items]
-        value = {"balances": lines, "position": sheet.position, "time": sheet.time}
-        emit(value, is_json=settings.is_json, table=lambda: _shown(sheet, query) if lines else [])
+        value = {"balances": lines, "position": sheet.position, "time": sheet.time, **finality._asdict()}
+        emit(value, is_json=settings.is_json, table=lambda: _shown(sheet, query, notice) if lines else [])
     if not sheet.items:
         say(f"There {'was' if at else 'is'} no account" + (f" that begins with {prefix!r}." if prefix else "."))
     return ExitCode.OK
 
 
-def _shown(sheet: BalanceSheet, query: BalancesQuery) -> Iterator[Table | str]:
+def _is_register(line: GroupTotals) -> bool:
+    """Whether the line has only the empty accounts in which `raftpay pay` records its files."""
+    own = sum(name.startswith(line.group) for name in (FILES, RUNS))
+    sums = line.debits_pending, line.debits_posted, line.credits_pending, line.credits_posted
+    return line.currency == NO_CURRENCY and line.accounts == own and not any(sums)
+
+
+def _shown(sheet: BalanceSheet, query: BalancesQuery, notice: str) -> Iterator[Table | str]:
     numbers = ("accounts", "balance", "debits", "credits", "pending out", "pending in")
     shown = table("group", "currency", *numbers, right=numbers)
     for line in sheet.items:
-        shown.add_row(line.group or "(all)", *group_cells(line, decimals(line.currency))[1:])
+        if query.prefix or not _is_register(line):
+            shown.add_row(line.group or "(all)", *group_cells(line, decimals(line.currency))[1:])
     yield shown
     if query.value_date:
         yield f"By value date, at the end of {query.value_date}."
     elif query.at < TIME_MAX:
         yield f"As booked until {second(query.at)} UTC."
+    if notice:
+        yield notice
     if sheet.cursor:
         yield f"These are only the first {_TABLE_GROUPS_MAX:,} groups. --format csv has all."

@@ -20,7 +20,7 @@ from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import collect, not_found, open_client, record_value
 from raftpay_cli.output import emit, emit_csv, format_option, moment, say, second, table
-from raftpay_cli.periods import period, period_options
+from raftpay_cli.periods import in_zone, period, period_options
 from raftpay_cli.settings import Settings
 
 HISTORY_LIMIT: Final = 50
@@ -53,11 +53,12 @@ def history(
     oldest_first: bool,
     limit: int | None,
     is_csv: bool,
+    zone: str,
 ) -> int:
     """Show the transfers of ACCOUNT, each with the balance after it."""
     if is_csv and settings.is_json:
         raise click.UsageError("--json and --format csv cannot be combined")
-    asked = period(begin, end)
+    asked = period(*in_zone(settings, zone, begin, end))
     query = AccountQuery(
         account_id,
         time_from=asked.first,

@@ -2,7 +2,7 @@
 
 import re
 from calendar import monthrange
-from datetime import datetime, timedelta, timezone
+from datetime import timedelta, timezone
 
 import click
 import msgspec
@@ -51,7 +51,7 @@ def close(settings: Settings, day: str, confirm: str | None, mid_month: bool) ->
         lock = client.period()
         if (closed := lock.closed_through) and through <= closed:
             return _tell(settings, lock)
-        if again is None and through >= datetime.now(_zone(lock)).date():
+        if again is None and through >= client.clock().now.date():
             raise ConfigError(f"nothing was closed. {through} is not over yet in {_zone(lock)}: name an earlier day")
         if again is None:
             days = f"the {(through - closed).days} days from {closed + timedelta(1)}" if closed else "all days"

@@ -6,19 +6,44 @@ from typing import Final
 
 import click
 
+from raftpay.app.finality import Finality
 from raftpay.app.periods import Period, in_range
 from raftpay.errors import Rejected
+from raftpay.ledger import PeriodLock
 from raftpay.ledger.types import TIME_MAX
-from raftpay.times import Time, parse_time
+from raftpay.times import Time, parse_time, with_offset
+from raftpay_cli.ledger import open_client
+from raftpay_cli.settings import Settings
 
 _FROM_HELP: Final = "The first day or instant, inclusive: 2026-01-01, 2026-01-01T09:00+01:00. UTC if no zone is given."
 _TO_HELP: Final = "The last day, inclusive; or an instant, exclusive. Written like --from."
 
 
 def period_options(function: Callable[..., int]) -> Callable[..., int]:
-    """--from and --to; `period` reads them."""
+    """--from and --to, which `period` reads, and --zone."""
+    function = zone_option(function)
     function = click.option("--to", "end", metavar="DATE", help=_TO_HELP)(function)
     return click.option("--from", "begin", metavar="DATE", help=_FROM_HELP)(function)
+
+
+def zone_option(function: Callable[..., int]) -> Callable[..., int]:
+    told = "The zone of dates and times that name none: UTC, or that of the ledger's days (see `period show`)."
+    choice = click.Choice(["utc", "ledger"], case_sensitive=False)
+    return click.option("--zone", type=choice, default="utc", show_default=True, help=told)(function)
+
+
+def in_zone(settings: Settings, zone: str, *texts: str | None) -> list[str | None]:
+    """Return these dates and times as --zone means them. For the ledger's zone, this asks the cluster."""
+    if zone == "utc" or not any(texts):
+        return list(texts)
+    with open_client(settings, follows_switch=True) as client:
+        minutes = client.period().offset_minutes
+    return [text and with_offset(text, minutes) for text in texts]
+
+
+def printed_notice(lock: PeriodLock, finality: Finality) -> str:
+    """Return the notice to print, which is none for a ledger that has no closed period and no offset."""
+    return finality.notice if lock.closed_through or lock.offset_minutes else ""
 
 
 def by_option(function: Callable[..., int]) -> Callable[..., int]:

@@ -13,7 +13,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import collect, open_client, record_value
 from raftpay_cli.metadata import TO_SEARCH, metadata_option, words_of
 from raftpay_cli.output import emit, say, second, table
-from raftpay_cli.periods import period, period_options
+from raftpay_cli.periods import in_zone, period, period_options
 from raftpay_cli.settings import Settings
 
 
@@ -24,7 +24,14 @@ from raftpay_cli.settings import Settings
 @click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Show at most this many.")
 @pass_settings
 def search(
-    settings: Settings, reference: str | None, metadata: dict[str, str], begin: str | None, end: str | None, limit: int
+    settings: Settings,
+    reference: str | None,
+    metadata: dict[str, str],
+    begin: str | None,
+    end: str | None,
+    limit: int,
+    *,
+    zone: str,
 ) -> int:
     """Find transfers, and legs of transactions, by reference or metadata; newest first.
 
@@ -36,7 +43,7 @@ def search(
     """
     if not reference and not metadata:
         raise click.UsageError("expected --reference TEXT or --metadata KEY=VALUE")
-    asked = period(begin, end)
+    asked = period(*in_zone(settings, zone, begin, end))
     query = TransferQuery(
         reference, time_from=asked.first, time_to=asked.last, newest_first=True, metadata=metadata or None
     )

@@ -47,7 +47,7 @@ def sql(settings: Settings, query: str, node: str | None, data: Path | None, sea
     """Query the history of a node in SQL (DuckDB's). Reads the node's files, whether or not it runs.
 
     The views are transfers, postings (each transfer once for each of its accounts), transactions, accounts (with
-    their balances), holds, hold_steps, account_changes, failed, units and segments. They have everything that was
+    their balances), holds, hold_steps, account_changes, failed, units, period and segments. They have all that was
     committed when the command started; stderr says how far they reach, and what is missing. A query can change nothing
     and read no other files. A table has at most 1,000 rows; for more, use --format csv or --json.
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 import click
 import msgspec
 
+from raftpay.app.finality import Finality, of_statement
 from raftpay.app.periods import Period
 from raftpay.app.statement import Line, Statement
 from raftpay.ledger.records import BalanceRecord
@@ -24,8 +25,8 @@ from raftpay_cli.amounts import decimals, figure
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import not_found, open_client, record_value
-from raftpay_cli.output import emit_csv, json_text, second
-from raftpay_cli.periods import as_options, by_option, period, period_options
+from raftpay_cli.output import emit_csv, json_text, say, second
+from raftpay_cli.periods import as_options, by_option, in_zone, period, period_options, printed_notice
 from raftpay_cli.root import complain
 from raftpay_cli.settings import Settings
 from raftpay_cli.streams import printable, problem_with
@@ -48,32 +49,38 @@ _TIME, _ID, _ACCOUNT, _KIND, _CODE = 19, 36, 20, 8, 5
     help="csv has a row for each transfer, with the signed change and the balance after it. camt.053 is ISO 20022.",
 )
 @pass_settings
-def statement(settings: Settings, account_id: str, begin: str | None, end: str | None, *, by: str, form: str) -> int:
+def statement(
+    settings: Settings, account_id: str, begin: str | None, end: str | None, *, zone: str, by: str, form: str
+) -> int:
     """Print a statement of ACCOUNT: opening balance, each transfer that moved money, totals, closing balance.
 
     --from 2026-01-01 --to 2026-01-31 is January. Without --from it begins with the account, without --to it ends with
     what was in the ledger when the command started. Pending transfers are not listed until they are posted (see
-    history). With --by value a back-dated transfer is in the period of its value date.
+    history). With --by value a back-dated transfer is in the period of its value date. Only such a statement is
+    final once its period is closed.
 
     It is printed while it is read. If the lines do not add up to the closing balance, it is printed all the same, and
     the exit code is 1. After any other failure the printed statement is incomplete.
     """
     if settings.is_json and form != "text":
         raise click.UsageError(f"--json and --format {form} cannot be combined")
-    asked = period(begin, end)
+    asked = period(begin, end) if by == "value" else period(*in_zone(settings, zone, begin, end))
     with open_client(settings) as client:
         account = client.lookup_accounts([account_id])[0]
         if account is None:
             return not_found("account", account_id, settings)
+        lock, now_ns = client.period(), 0
         if by == "value":
-            offset_minutes = client.period().offset_minutes
             with as_options():
-                asked = Period.by_value(begin, end, offset_minutes)
+                asked = Period.by_value(begin, end, lock.offset_minutes)
         elif form == "camt.053":
-            asked = replace(asked, offset_minutes=client.period().offset_minutes)
-        found = Statement(client, account, asked)
+            asked = replace(asked, offset_minutes=lock.offset_minutes)
+        if form == "camt.053":
+            # Read before the balances, so that the statement claims to cover no later time than it does.
+            now_ns = client.clock().time
+        found, finality = Statement(client, account, asked), of_statement(lock, asked)
         if settings.is_json:
-            _write_json(found, asked)
+            _write_json(found, asked, finality)
         elif form == "text":
             _write_text(found, asked)
         elif form == "csv":
@@ -83,10 +90,15 @@ def statement(settings: Settings, account_id: str, begin: str | None, end: str |
                 (line_cells(line, asked, places) for lines in _wanted_pages(found) for line in lines),
             )
         else:
-            _write_camt(found)
+            _write_camt(found, now_ns)
     if problem_with(sys.stdout) is None and (complaint := _complaint(found)):
         complain(complaint)
         return ExitCode.REFUSED
+    if not settings.is_json and (notice := printed_notice(lock, finality)):
+        if form == "text":
+            _write(f"{notice}\n")
+        elif not finality.is_final:
+            say(notice)
     return ExitCode.OK
 
 
@@ -110,11 +122,11 @@ def _wanted_pages(found: Statement) -> Iterator[list[Line]]:
     return takewhile(lambda _: problem_with(sys.stdout) is None, found.pages())
 
 
-def _write_camt(found: Statement) -> None:
+def _write_camt(found: Statement, now_ns: int) -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(encoding="utf-8")
     units = {found.account.currency: decimals(found.account.currency)}
-    _write(camt_head(found, units))
+    _write(camt_head(found, units, now_ns=now_ns))
     for lines in _wanted_pages(found):
         _write(camt_entries(lines, found.period, units))
     _write(camt.TAIL)
@@ -123,7 +135,7 @@ def _write_camt(found: Statement) -> None:
 # ---- JSON
 
 
-def _write_json(found: Statement, asked: Period) -> None:
+def _write_json(found: Statement, asked: Period, finality: Finality) -> None:
     """One document, with one line of text per statement line."""
     account = found.account
     head = {"account": account.id, "currency": account.currency, "from": asked.first, "to": _end(asked)}
@@ -138,6 +150,7 @@ def _write_json(found: Statement, asked: Period) -> None:
         "credits": found.credits,
         "closing": _balances(found.closing),
         "is_good": not _complaint(found),
+        **finality._asdict(),
     }
     _write("\n], " + json_text(tail)[1:] + "\n")
 

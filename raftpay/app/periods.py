@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from raftpay.errors import Rejected
 from raftpay.ledger import TIME_MAX, BalancesQuery, TransferRecord
 from raftpay.ledger.days import Calendar, date_of
-from raftpay.times import Time, parse_time, zone_of
+from raftpay.times import Time, parse_time, with_offset, zone_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Period:
         """The value dates from `begin` to `end`, inclusive. offset_minutes: of the ledger's days. Raises Rejected."""
         zone = timezone(timedelta(minutes=offset_minutes))
         days = None if begin is None else day_of(begin, "from"), None if end is None else day_of(end, "to")
-        times = cls.between(*(f"{day}{datetime.now(zone):%z}" if day else None for day in days))
+        times = cls.between(*(with_offset(str(day), offset_minutes) if day else None for day in days))
         return cls(times.first, times.last, (zone, zone), days, offset_minutes)
 
     def value_date(self, transfer: TransferRecord) -> str | None:

@@ -1,9 +1,9 @@
 """An account statement: the bookings of a period, between an opening and a closing balance, read page by page.
 
-A line is a transfer that moved money; pending transfers and voids only reserve and release. The first answer from the
-books fixes the end of the statement: later entries are not part of it. Only one page is in memory, however many lines
-there are. This module also checks that the lines lead from the opening to the closing balance; the books store balances
-and amounts separately.
+A line is a transfer that moved money; pending transfers and voids only reserve and release, and a transfer of amount 0,
+such as the one that closes an account, is left out too. The first answer from the books fixes the end of the statement:
+later entries are not part of it. Only one page is in memory, however many lines there are. This module also checks that
+the lines lead from the opening to the closing balance; the books store balances and amounts separately.
 """
 
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -70,7 +70,7 @@ def lines_of(
     account_id: str, page: Page[TransferRecord], balance: int, *, newest_first: bool = False
 ) -> Iterator[Line]:
     """balance: where the page begins, which is after its first transfer if that is the newest."""
-    for transfer in (one for one in page.items if not one.flags & _MOVES_NOTHING):
+    for transfer in (one for one in page.items if one.amount and not one.flags & _MOVES_NOTHING):
         is_debit = transfer.debit_account == account_id
         change = -transfer.amount if is_debit else transfer.amount
         yield Line(transfer, is_debit, balance if newest_first else balance + change)

@@ -14,6 +14,7 @@ from raftpay.gateway.problems import ProblemError, problem, refusal
 from raftpay.gateway.routes import REPLAYED, Call
 from raftpay.ledger import Result
 from raftpay.money.units import Units
+from raftpay.times import with_offset
 
 Record = TypeVar("Record")
 
@@ -87,3 +88,11 @@ def judge(call: Call, outcome: Outcome[Result]) -> None:
 def _unread(why: object) -> ProblemError:
     """A refusal here would be read as "it did not happen"."""
     return problem("outcome_unknown", f"it was accepted, but cannot be read back: {why}. Send the same request again")
+
+
+async def in_zone(call: Call, zone: str, *texts: str) -> list[str]:
+    """Return these dates and times as the parameter `zone` means them."""
+    if zone == "utc" or not any(texts):
+        return list(texts)
+    minutes = (await call.client.period()).offset_minutes
+    return [with_offset(text, minutes) for text in texts]

@@ -6,11 +6,17 @@ from typing import Final
 
 from aiohttp import web
 
+from raftpay.app.finality import Finality
 from raftpay.errors import ClientError, ConfigError, QueryError
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import Call
 
 CSV: Final = "text/csv; charset=utf-8"
+
+
+def mark_finality(call: Call, finality: Finality) -> None:
+    """Say in a header whether the file has final figures, because its format has no place for that."""
+    call.headers["Raftpay-Final"] = "true" if finality.is_final else "false"
 
 
 async def download(call: Call, media_type: str, pieces: AsyncGenerator[bytes]) -> web.StreamResponse:

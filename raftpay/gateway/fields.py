@@ -50,6 +50,14 @@ ValueDate = Annotated[
 ByDate = Annotated[
     Literal["booking", "value"], Meta(description="Go by the time of booking, or by value date, which has no zone.")
 ]
+Zone = Annotated[
+    Literal["utc", "ledger"], Meta(description="The zone of times that name none: UTC, or that of the ledger's days.")
+]
+IsFinal = Annotated[
+    bool | None,
+    Meta(description="Whether it goes by value date and ends in a closed period. Null after the first page."),
+]
+Notice = Annotated[str, Meta(description="Why the figures are final or not, for people. It may be empty.")]
 Cursor = Annotated[str, Meta(description="The `next` of the previous page.")]
 Limit = Annotated[int, Meta(ge=1, le=1000, description="Items in a page, at most.")]
 

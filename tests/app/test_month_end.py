@@ -1,12 +1,13 @@
 """Sums, statements by value date and the period lock give the same in Python, over HTTP and on the command line."""
 
 import csv
-from datetime import date
+from datetime import date, datetime, timedelta
 
 import pytest
 
-from raftpay import Account, BalancesQuery, PeriodLock, Transfer, TransferFlag
+from raftpay import Account, BalancesQuery, PeriodLock, Transfer, TransferFlag, ValueQuery
 from raftpay.app.sending import send
+from raftpay.ledger.internal import FILES, RUNS
 from raftpay.times import parse_time
 from tests.cli.test_ledger_commands import answer, raftpay
 
@@ -135,6 +136,92 @@ def test_a_period_is_closed_only_on_purpose(client, web):
     assert sum("close_period" in change.act for change in client.changes(follow=False)) == 2
     assert "would change its figures" in raftpay("period", "offset", "-05:00").stderr
     assert web("POST", "/v1/period/offset", {"offset_minutes": 0})["field"] == "offset_minutes"
+
+
+@pytest.mark.parametrize(
+    ("day", "by", "zone", "balance", "notice"),
+    [
+        ("2024-03-31", "value", "ledger", 1290, "Final: the ledger is closed through 2024-03-31."),
+        ("2024-04-01", "value", "utc", 1690, "can still change these figures."),
+        ("2024-03-31", "booking", "ledger", 300, "a period is closed by value date."),
+        ("2024-03-31", "booking", "utc", 700, "which end at midnight UTC+01:00."),
+        ("2024-03-31Z", "booking", "ledger", 700, "which end at midnight UTC+01:00."),
+    ],
+)
+def test_sums_and_statements_say_whether_they_are_final(client, web, day, by, zone, balance, notice):
+    client.close_period(MARCH, confirm=MARCH)
+    is_final = notice.startswith("Final")
+    for command, path, end, figure in (
+        ("balances", "balances{}?prefix=c:ann&", "at", lambda page: page["items"][0]["balance"]),
+        ("statement", "accounts/c:ann/statement{}?", "to", lambda page: page["closing_balance"]),
+    ):
+        url = f"/v1/{path}{end}={day}&by={by}&zone={zone}"
+        words = command, "c:ann", f"--{end}={day}", f"--by={by}", f"--zone={zone}"
+        page, text = web.get(url.format("")), " ".join(raftpay(*words).stdout.split())
+
+        assert (figure(page), page["is_final"], answer(*words)["is_final"]) == (str(balance), is_final, is_final)
+        assert page["notice"].endswith(notice)
+        assert text.endswith(notice)
+        assert f"{balance / 100:.2f}" in text
+        assert web("GET", url.format(".csv")).headers["Raftpay-Final"] == str(is_final).lower()
+        assert ("Not final" in raftpay(*words, "--format=csv").stderr) != is_final
+
+
+def test_a_state_that_may_be_older_than_the_lock_is_not_called_final(client, web):
+    client.close_period(MARCH, confirm=MARCH)
+    first = web.get(url := f"/v1/balances?at={MARCH}&by=value&depth=2&limit=1")
+
+    later = [web.get(f"{url}&position={first['position']}"), web.get(f"{url}&cursor={first['next']}")]
+
+    assert [page["is_final"] for page in (first, *later)] == [True, False, None]
+
+
+def test_history_and_the_clock_follow_the_ledgers_days(web):
+    for path in ("transfers", "accounts/c:ann/transfers"):
+        found = web.get(f"/v1/{path}?from=2024-03-01&to={MARCH}&zone=ledger")["items"]
+        assert [one["id"] for one in found] == ["first", "last"]
+    lines = answer("history", "c:ann", *WORDS[:2], "--zone=ledger")["lines"]
+    assert [line["transfer"]["id"] for line in lines] == ["last", "first"]
+    assert web.get(f"/v1/accounts/c:ann/balance?at={MARCH}&zone=ledger")["balance"] == "300"
+    clock = web.get("/v1/clock")
+    assert clock["today"] == str((datetime.fromisoformat(clock["time"]) + timedelta(hours=1)).date())
+
+
+def test_a_statement_is_dated_by_the_ledger_whatever_this_machines_clock_says(client, web, monkeypatch):
+    before = client.clock().time - 10**9
+    monkeypatch.setattr("time.time_ns", lambda: 10**18)
+
+    printed = raftpay("statement", "c:ann", "--format=camt.053").stdout
+    for text in (printed, web("GET", "/v1/accounts/c:ann/camt053").data.decode()):
+        assert parse_time(text.partition("<CreDtTm>")[2].partition("<")[0]).start >= before
+
+
+@pytest.mark.long
+def test_sql_has_the_lock_and_the_offset_for_the_final_figures(client, cluster):
+    client.close_period(MARCH, confirm=MARCH)
+    query = (
+        "SELECT sum(change) FROM postings, period WHERE account = 'c:ann' "
+        "AND least(value_date, (time + to_minutes(offset_minutes))::DATE) <= closed_through"
+    )
+
+    assert raftpay("sql", query, "--format=csv").stdout.split()[-1] == "1290"
+
+
+def test_closing_an_account_leaves_no_line_of_zero(client, web):
+    client.create_account(Account("leaver", "EUR"))
+    client.create_transfer(Transfer("top-up", "bank", "leaver", 50))
+    assert client.close_account("goodbye", "leaver", credit_account="bank")
+
+    for lines in (web.get("/v1/accounts/leaver/statement")["items"], answer("statement", "leaver")["lines"]):
+        assert [line["transfer"]["id"] for line in lines] == ["top-up", "goodbye/0"]
+    assert [one.id for one in client.value_transfers(ValueQuery("leaver")).items] == ["top-up", "goodbye/0"]
+
+
+def test_the_table_of_balances_leaves_out_the_record_of_paid_files(client):
+    client.create_accounts([Account(name, "XXX") for name in (FILES, RUNS)])
+
+    assert ["XXX" in raftpay("balances", f"--depth={depth}").stdout for depth in range(3)] == [False] * 3
+    assert "XXX" in raftpay("balances", "raftpay:").stdout
 
 
 def test_a_story_tells_why_a_payment_was_declined(web):

@@ -71,6 +71,7 @@ def test_the_views_agree_with_lookups(sealed):
     assert rows("SELECT DISTINCT transfer_id, value_date::TEXT FROM postings WHERE is_forced") == [
         ("tip", "2026-01-31")
     ]
+    assert rows("FROM period") == [(None, 0)]
     assert rows("SELECT debits_pending, debits_posted FROM accounts WHERE id = 'ann'") == [(220, 200)]
 
 

@@ -24,7 +24,7 @@ def fill(client):
         Transfer("top-up-2", BANK, CLEO, 80_000, reference="Top-up", value_date=OCTOBER),
         Transfer("top-up-3", "assets:nostro", DAN, 30_000, reference="Top-up"),
         Transfer("auth-17", ANN, SCHEME, 10_000, flags=flag.PENDING, reference="Hotel Lindenhof", timeout_s=604_800),
-        Transfer("raise-17", "", "", 12_000, flags=flag.ADJUST, target_id="auth-17"),
+        Transfer("raise-17", "", "", 12_000, flags=flag.ADJUST, target_id="auth-17", timeout_s=1_209_600),
         Transfer("capture-17", "", "", 3000, flags=part, target_id="auth-17"),
         Transfer("refund-17", "", "", 1000, flags=flag.REVERSAL, target_id="capture-17", reference="Minibar"),
         Transfer("auth-18", ANN, SCHEME, 5000, flags=flag.PENDING, timeout_s=1, metadata={"mcc": "5542"}),

@@ -304,6 +304,25 @@ def test_a_statement_has_a_range_and_a_download(business, page, downloads):
     assert [line.split(",")[1] for line in saved(page, downloads, "Statement*.csv")] == ["id", "fee-11"]
 
 
+def test_a_closed_month_opens_with_its_final_figures(business, page):
+    page.get(business.url)
+    for by, badge, balance in (("", "Final", "1,245.10 EUR"), ("booking", "Not final", "0.00 EUR")):
+        assert ledger(page, balances="customers:de:ann", at="2025-11-30", by=by)[-1][-1] == balance
+        assert page.texts("#ledger .badge") == [badge]
+        ledger(page, account="customers:de:ann", to="2025-11-30", by=by)
+        assert (page.texts("#ledger .badge"), page.texts("#ledger dd")[-1]) == ([badge], balance)
+    assert "Overdraft limit" in page.texts("#ledger dt")
+    assert f"from={business.get('/v1/clock')['today'][:8]}01" in page.one(".filters a").get_attribute("href")
+
+
+def test_the_lists_leave_out_the_accounts_that_raftpay_keeps_for_itself(business, page):
+    business.make("/v1/accounts/raftpay:files", currency="XXX")
+    page.get(business.url)
+
+    for view in ("accounts", "balances"):
+        assert {row[-1][-3:] for row in ledger(page, **{view: ""})} == {"EUR", "USD"}
+
+
 def test_a_payment_is_told_from_its_hold_to_its_refund(business, page):
     page.get(business.url)
     page.wait(lambda: business.get("/v1/transfers/auth-18")["pending_status"] == "expired")
@@ -318,6 +337,8 @@ def test_a_payment_is_told_from_its_hold_to_its_refund(business, page):
         "Refunded10.00 EUR",
     ]
     assert page.texts("#ledger dd")[2:6] == ["30.00 EUR", "10.00 EUR", "20.00 EUR", "90.00 EUR"]
+    expires_at = business.get("/v1/transfers/auth-17")["expires_at"][:19].replace("T", " ")
+    assert f"deadline moved to {expires_at} UTC" in page.texts(".story li")[1]
     ledger(page, payment="auth-18")
     assert page.texts(".story .step")[-1] == "Hold expired, which released41.00 EUR"
 

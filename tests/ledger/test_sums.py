@@ -95,6 +95,7 @@ class Pair:
             (one.value_date or days.date_of((one.timestamp + offset) // DAY), one)
             for one in self.twin.books.transfers.values()
             if account in (one.debit_account, one.credit_account)
+            and one.amount
             and not one.flags & (F.PENDING | F.VOID_PENDING | F.ADJUST)
         ]
 

@@ -78,7 +78,7 @@ def test_back_dating_can_be_withheld_from_any_payer(tmp_path, grant):
         async with with_shop(tmp_path) as ledger:
             await ledger.admin.create_transfer(INCOMING)
             token = await ledger.admin.add_access("till", Role.PAYER, without=["backdate"], **grant)
-            async with ledger.client_of(token) as till:
+            async with await ledger.bearer(token) as till:
                 for send, event in (
                     (till.create_transfer, dated),
                     (till.create_transfer, Transfer("rest", TILL, "a", None, flags=F.TAKE_REST, value_date=date.min)),

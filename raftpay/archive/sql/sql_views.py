@@ -31,6 +31,7 @@ VIEWS: Final = (
     "segments",
     "holds",
     "hold_steps",
+    "period",
 )
 _KIND: Final = (
     f"CASE WHEN t.flags & {EXPIRY} != 0 THEN 'expiry' WHEN t.flags & {PENDING} != 0 THEN 'pending' "
@@ -93,6 +94,7 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
     yield from _notes()
     yield from _holds()
     yield _accounts()
+    yield _period()
     # From the record of acts, where each is "NAME set_unit CODE DECIMALS".
     yield (
         "CREATE OR REPLACE VIEW units AS SELECT split_part(reference, ' ', 3) AS currency, "
@@ -103,6 +105,17 @@ def views(root: Path, manifests: Sequence[Manifest]) -> Iterator[str]:
         "CREATE OR REPLACE VIEW failed AS SELECT row AS number, id, "
         f"{_named('result', CreateTransferResult)} AS reason, coalesce(caller, '') AS caller, "
         f"starts_with(id, {quoted(MARK)}) AS is_internal FROM all_failed"
+    )
+
+
+def _period() -> str:
+    """Return the view of the period lock, from the acts "NAME close_period DAY" and "NAME set_day_offset MINUTES"."""
+    return (
+        "CREATE OR REPLACE VIEW period AS SELECT "
+        "max(try_cast(argument AS DATE)) FILTER (act = 'close_period') AS closed_through, "
+        "coalesce(arg_max(try_cast(argument AS INTEGER), row) FILTER (act = 'set_day_offset'), 0) AS offset_minutes "
+        "FROM (SELECT row, split_part(reference, ' ', 2) AS act, split_part(reference, ' ', 3) AS argument "
+        f"FROM transfers WHERE debit_account = '{ACTS}')"
     )
 
 

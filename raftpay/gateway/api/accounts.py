@@ -9,7 +9,7 @@ from raftpay.app.requests import account_of
 from raftpay.app.units import units_for, views_of
 from raftpay.app.views import AccountView, BalanceView, PageOf
 from raftpay.errors import OutcomeUnknown
-from raftpay.gateway.asked import Asked, Search, found, judge, read_back, shown
+from raftpay.gateway.asked import Asked, Search, found, in_zone, judge, read_back, shown
 from raftpay.gateway.fields import (
     AccountFlagName,
     Amount,
@@ -21,6 +21,7 @@ from raftpay.gateway.fields import (
     Reference,
     Value,
     When,
+    Zone,
 )
 from raftpay.gateway.problems import ProblemError, problem, problem_of, refusal
 from raftpay.gateway.routes import Call, route
@@ -64,6 +65,7 @@ class AccountSearch(Search, frozen=True):
 
 class At(Asked, frozen=True):
     at: When = ""
+    zone: Zone = "utc"
 
 
 @route("PUT", "/v1/accounts/{id}", creates=True)
@@ -141,7 +143,7 @@ async def get_balance(call: Call, query: At) -> BalanceView:
 
     A date means its end. Without `at`, now.
     """
-    time = as_of(query.at) if query.at else TIME_MAX
+    time = as_of(*await in_zone(call, query.zone, query.at)) if query.at else TIME_MAX
     account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
     balances = await call.client.balance_at(call.id, time)
     if balances is None:

@@ -8,14 +8,15 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import astuple, replace
 
+from raftpay.app.finality import Finality, of_sums
 from raftpay.app.periods import sums_as_of
 from raftpay.app.units import units_for
 from raftpay.app.views import BalanceView, Timestamp
 from raftpay.client.reports import period_end
 from raftpay.errors import OutcomeUnknown, Rejected
-from raftpay.gateway.asked import Asked
-from raftpay.gateway.downloads import CSV, download
-from raftpay.gateway.fields import ByDate, Cursor, Limit, When
+from raftpay.gateway.asked import Asked, in_zone
+from raftpay.gateway.downloads import CSV, download, mark_finality
+from raftpay.gateway.fields import ByDate, Cursor, IsFinal, Limit, Notice, When, Zone
 from raftpay.gateway.problems import problem, problem_of
 from raftpay.gateway.routes import Call, route
 from raftpay.ledger import ID_LENGTH_MAX, BalancesQuery, GroupTotals, PeriodLock
@@ -34,12 +35,17 @@ class Sums(Asked, frozen=True):
         int, Meta(ge=0, le=ID_LENGTH_MAX, description="Group by so many parts of the id, split at colons.")
     ] = 0
     at: When = ""
+    zone: Zone = "utc"
     by: ByDate = "booking"
     position: Annotated[str, Meta(description="Of an earlier answer, to read the same state of the ledger.")] = ""
 
-    def query(self, limit: int, cursor: str = "") -> BalancesQuery:
+    async def query(self, call: Call, limit: int, cursor: str = "") -> tuple[BalancesQuery, Finality]:
         asked = BalancesQuery(self.prefix, self.depth, position=self.position, limit=limit, cursor=cursor)
-        return sums_as_of(asked, self.at or None, by_value=self.by == "value")
+        if not self.at:
+            return asked, Finality()
+        (at,) = [self.at] if self.by == "value" else await in_zone(call, self.zone, self.at)
+        asked = sums_as_of(asked, at, by_value=self.by == "value")
+        return asked, of_sums(await call.client.period(), asked)
 
 
 class PagedSums(Sums, frozen=True):
@@ -57,6 +63,14 @@ class BalancesPage(Struct):
     next: Annotated[str | None, Meta(description="The `cursor` of the next page; null at the end.")]
     position: Annotated[str, Meta(description="Names the state of the ledger that was read.")]
     time: Annotated[Timestamp, Meta(description="Of the ledger's last entry in that state.")]
+    is_final: IsFinal = None
+    notice: Notice = ""
+
+
+class ClockView(Struct):
+    time: Timestamp
+    today: Annotated[date, Meta(description="The value date of a transfer that is booked now.")]
+    offset_minutes: Annotated[int, Meta(description="How far the ledger's days are ahead of UTC.")]
 
 
 class PeriodEnd(Asked, frozen=True):
@@ -83,10 +97,12 @@ async def get_balances(call: Call, query: PagedSums) -> BalancesPage:
     All pages are of one instant. A date in `at` means its end. A token that is limited to some accounts must give their
     `prefix`. If no account matches, there are no items.
     """
-    sheet = await call.client.balances(query.query(query.limit, query.cursor))
+    asked, finality = await query.query(call, query.limit, query.cursor)
+    sheet = await call.client.balances(asked)
     units = await units_for(call.client, [line.currency for line in sheet.items])
     items = [_view(line, decimals_of(line.currency, units)) for line in sheet.items]
-    return BalancesPage(items, sheet.cursor or None, sheet.position, timestamp_of(sheet.time))
+    verdict = (None, "") if query.cursor else finality
+    return BalancesPage(items, sheet.cursor or None, sheet.position, timestamp_of(sheet.time), *verdict)
 
 
 @route("GET", "/v1/balances.csv", gives=CSV)
@@ -104,7 +120,16 @@ async def get_balances_csv(call: Call, query: Sums) -> web.StreamResponse:
             yield head + encoded(group_cells(line, decimals_of(line.currency, units)) for line in sheet.items)
             head, asked = b"", replace(asked, cursor=sheet.cursor)
 
-    return await download(call, CSV, pieces(query.query(_GROUPS_PER_PAGE)))
+    first, finality = await query.query(call, _GROUPS_PER_PAGE)
+    mark_finality(call, finality)
+    return await download(call, CSV, pieces(first))
+
+
+@route("GET", "/v1/clock")
+async def get_clock(call: Call) -> ClockView:
+    """Get the ledger's present time and day."""
+    clock = await call.client.clock()
+    return ClockView(timestamp_of(clock.time), clock.now.date(), clock.offset_minutes)
 
 
 @route("GET", "/v1/period")

@@ -8,13 +8,14 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from raftpay.app import statement
+from raftpay.app.finality import Finality, of_statement
 from raftpay.app.periods import Period
 from raftpay.app.units import units_for
 from raftpay.app.views import Decimals, Sum, TransferView
 from raftpay.gateway.api.transfers import InPeriod, period_of
-from raftpay.gateway.asked import Asked, found
-from raftpay.gateway.downloads import CSV, download
-from raftpay.gateway.fields import ByDate, Until, When
+from raftpay.gateway.asked import Asked, found, in_zone
+from raftpay.gateway.downloads import CSV, download, mark_finality
+from raftpay.gateway.fields import ByDate, IsFinal, Notice, Until, When, Zone
 from raftpay.gateway.problems import problem
 from raftpay.gateway.routes import XML, Call, route
 from raftpay.ledger import AccountQuery, ValueQuery
@@ -42,11 +43,14 @@ class StatementPage(Struct):
     closing_balance: Sum
     items: list[StatementLine]
     next: Annotated[str | None, Meta(description="The `cursor` of the next page; null at the end.")]
+    is_final: IsFinal = None
+    notice: Notice = ""
 
 
 class Between(Asked, frozen=True, rename={"since": "from", "until": "to"}):
     since: When = ""
     until: Until = ""
+    zone: Zone = "utc"
     by: ByDate = "booking"
 
 
@@ -54,13 +58,16 @@ class OfStatement(InPeriod, frozen=True):
     by: ByDate = "booking"
 
 
-async def _period(call: Call, query: OfStatement | Between) -> Period:
-    period = period_of(query.since, query.until)
+async def _period(call: Call, query: OfStatement | Between) -> tuple[Period, Finality]:
+    period = period_of(*await in_zone(call, query.zone, query.since, query.until))
     if period.last + 1 < period.first:
         raise problem("field", "to: found a time before `from`, expected a later one", field="to")
+    if query.by == "booking" and not query.until:
+        return period, Finality()
+    lock = await call.client.period()
     if query.by == "value":
-        return Period.by_value(query.since or None, query.until or None, (await call.client.period()).offset_minutes)
-    return period
+        period = Period.by_value(query.since or None, query.until or None, lock.offset_minutes)
+    return period, of_statement(lock, period)
 
 
 @route("GET", "/v1/accounts/{id}/statement")
@@ -71,7 +78,7 @@ async def get_statement(call: Call, query: OfStatement) -> StatementPage:
     """
     if query.by == "value" and query.newest_first:
         raise problem("field", "newest_first: a statement by value date begins with the oldest", field="newest_first")
-    period, position = await _period(call, query), ""
+    (period, finality), position = await _period(call, query), ""
     account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
     if not query.cursor:
         whole = await statement.AsyncStatement.open(call.client, account, period)
@@ -96,7 +103,9 @@ async def get_statement(call: Call, query: OfStatement) -> StatementPage:
         )
     following = f"{end}_{opening}_{closing}_{balance}_{page.cursor}" if page.cursor else None
     decimals = decimals_of(account.currency, units)
-    return StatementPage(call.id, account.currency, decimals, str(opening), str(closing), lines, following)
+    # A later page continues the state of the first, which may be from before the period was closed.
+    verdict = (None, "") if query.cursor else finality
+    return StatementPage(call.id, account.currency, decimals, str(opening), str(closing), lines, following, *verdict)
 
 
 @route("GET", "/v1/accounts/{id}/camt053", gives=XML)
@@ -106,7 +115,9 @@ async def get_camt053(call: Call, query: Between) -> web.StreamResponse:
     If the cluster fails on the way, the connection is cut, and the document is not well-formed.
     """
     account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
-    return await download(call, XML, camt053(call.client, account, await _period(call, query)))
+    period, finality = await _period(call, query)
+    mark_finality(call, finality)
+    return await download(call, XML, camt053(call.client, account, period))
 
 
 @route("GET", "/v1/accounts/{id}/statement.csv", gives=CSV)
@@ -116,7 +127,9 @@ async def get_statement_csv(call: Call, query: Between) -> web.StreamResponse:
     If the cluster fails on the way, the connection is cut.
     """
     account = found(await call.client.lookup_accounts([call.id]), "account", call.id)
-    whole = await statement.AsyncStatement.open(call.client, account, await _period(call, query))
+    period, finality = await _period(call, query)
+    mark_finality(call, finality)
+    whole = await statement.AsyncStatement.open(call.client, account, period)
     decimals = decimals_of(account.currency, await units_for(call.client, [account.currency]))
 
     async def pieces() -> AsyncGenerator[bytes]:

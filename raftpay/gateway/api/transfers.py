@@ -8,7 +8,7 @@ from raftpay.app.periods import Period
 from raftpay.app.requests import transfer_of
 from raftpay.app.units import views_of
 from raftpay.app.views import PageOf, TransferView
-from raftpay.gateway.asked import Asked, Paged, Search, found, judge, read_back, shown
+from raftpay.gateway.asked import Asked, Paged, Search, found, in_zone, judge, read_back, shown
 from raftpay.gateway.fields import (
     Amount,
     Code,
@@ -22,6 +22,7 @@ from raftpay.gateway.fields import (
     ValueDate,
     When,
     Whole,
+    Zone,
 )
 from raftpay.gateway.problems import Problem, ProblemError, problem
 from raftpay.gateway.routes import Call, route
@@ -113,6 +114,7 @@ class OpenHolds(Paged, frozen=True):
 class InPeriod(Paged, frozen=True, rename={"since": "from", "until": "to"}):
     since: When = ""
     until: Until = ""
+    zone: Zone = "utc"
     newest_first: bool = False
 
 
@@ -125,6 +127,7 @@ class TransferSearch(Search, frozen=True, rename={"since": "from", "until": "to"
     currency: CurrencyFilter = ""
     since: When = ""
     until: Until = ""
+    zone: Zone = "utc"
     newest_first: bool = False
 
 
@@ -262,7 +265,7 @@ async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferVi
     if query.id:
         query.check_only_ids()
         return await _page_of(call, Page([record for record in await call.client.lookup_transfers(query.id) if record]))
-    period = period_of(query.since, query.until)
+    period = period_of(*await in_zone(call, query.zone, query.since, query.until))
     asked = TransferQuery(
         reference=query.reference or None,
         currency=query.currency or None,
@@ -279,7 +282,7 @@ async def list_transfers(call: Call, query: TransferSearch) -> PageOf[TransferVi
 @route("GET", "/v1/accounts/{id}/transfers")
 async def list_account_transfers(call: Call, query: OfAccount) -> PageOf[TransferView]:
     """List an account's transfers and holds."""
-    period = period_of(query.since, query.until)
+    period = period_of(*await in_zone(call, query.zone, query.since, query.until))
     paging = query.limit, query.newest_first, query.cursor
     asked = AccountQuery(call.id, period.first, period.last, None, query.direction, *paging)
     page = await call.client.account_transfers(asked)

@@ -2,13 +2,16 @@
 
 import { count, element, money, table } from "./elements.js";
 import { LONG_TIMEOUT_S, ask } from "./gateway.js";
-import { action, amount, byField, field, filters, link, lockNote, month, quiet, saving, withQuery } from "./records.js";
+import { action, amount, byField, field, filters, isInternal, link, quiet, readCalendar, saving, withQuery } from "./records.js";
 
 const COLUMNS = { Group: "id", Accounts: "number", Debits: "number", Credits: "number", Held: "number", Balance: "number" };
 const DEPTH_MAX = 64;
 
 const partsOf = (prefix) => prefix.split(":").length;
 const sums = (query) => ask(withQuery("v1/balances", query), { timeout_s: LONG_TIMEOUT_S });
+const isEmpty = (line) => [line.debits_posted, line.credits_posted, line.debits_pending, line.credits_pending].every((sum) => sum === "0");
+// The empty lines of raftpay's own accounts, and their total, are shown only to a reader who asks for their prefix.
+const shownLines = (page, prefix) => page.items.filter((line) => prefix || !(isEmpty(line) && isInternal(line.group || "raftpay:", line.currency)));
 
 function rowOf(level, cells) {
   const { whole, add } = table(COLUMNS);
@@ -31,7 +34,7 @@ function rowsOf(level, name, lines) {
 // A page of the groups right below a prefix.
 async function branch(when, prefix, level, cursor) {
   const page = await sums({ ...when, prefix, depth: partsOf(prefix), cursor });
-  const rows = [...Map.groupBy(page.items, (line) => line.group)].flatMap(([group, lines]) => {
+  const rows = [...Map.groupBy(shownLines(page, prefix), (line) => line.group)].flatMap(([group, lines]) => {
     const name = (level && group.slice(prefix.length)) || group;
     if (partsOf(group) === partsOf(prefix)) return rowsOf(level, link("account", group, { to: when.at, by: when.by }, name), lines);
     const toggle = async (button) => {
@@ -49,6 +52,7 @@ async function branch(when, prefix, level, cursor) {
 }
 
 export async function* balances(prefix, { at, by }) {
+  const { month, dating, note } = await readCalendar();
   const form = filters(
     { balances: "" },
     [field("Accounts that begin with", "balances", prefix, { placeholder: "all" }), field("At the end of", "at", at, { type: "date" }), byField(by)],
@@ -56,16 +60,16 @@ export async function* balances(prefix, { at, by }) {
     link("balances", prefix, { at: month(1).to, by }, "End of last month"),
   );
   yield form;
-  yield await lockNote(at, by);
-  const total = await sums({ prefix, at, by }).catch((failure) => {
+  const total = await sums({ prefix, at, ...dating(at, by) }).catch((failure) => {
     if (failure.status === 403) failure.message += ". Enter its prefix above.";
     throw failure;
   });
+  yield note(total);
   if (!total.items.length) return yield quiet(`There ${at ? "was" : "is"} no such account.`);
-  const when = { at, by, position: total.position };
+  const when = { at, ...dating(at, by), position: total.position };
   const file = (label, depth) => saving(`${label} as CSV`, withQuery("v1/balances.csv", { ...when, prefix, depth }), `${label} ${prefix} ${at ?? "now"}.csv`);
   form.append(file("Groups", partsOf(prefix)), file("Accounts", DEPTH_MAX));
-  const [{ whole }, totals] = [table(COLUMNS), rowsOf(0, "Total", total.items)];
+  const [{ whole }, totals] = [table(COLUMNS), rowsOf(0, "Total", shownLines(total, prefix))];
   for (const row of totals) row.classList.add("total");
   whole.className = "tree";
   whole.tBodies[0].append(...(await branch(when, prefix, 0)), ...totals);

@@ -3,7 +3,7 @@
 import { balances } from "./balances.js";
 import { byId, clock, element, money, write } from "./elements.js";
 import { TRANSFERS, declined, holds, payment } from "./payments.js";
-import { amount, explained, fitsPath, link, listing, pathOf, quiet, remarks, tryAsk, visit } from "./records.js";
+import { amount, explained, fitsPath, isInternal, link, listing, pathOf, quiet, remarks, tryAsk, visit } from "./records.js";
 import { statement } from "./statement.js";
 
 const ID = /^[!-~]{1,64}$/;
@@ -61,7 +61,8 @@ async function* search(text) {
 }
 
 async function* allAccounts() {
-  yield (await listing(ACCOUNTS, "v1/accounts", {})) ?? quiet("There are no accounts yet.");
+  const complete = (items) => items.filter((one) => !isInternal(one.id, one.currency));
+  yield (await listing({ ...ACCOUNTS, complete }, "v1/accounts", {})) ?? quiet("There are no accounts yet.");
 }
 
 // By its key in the address: a view's title with and without a value, and its parts.

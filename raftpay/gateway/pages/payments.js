@@ -8,6 +8,7 @@ const has = (transfer, flag) => transfer.flags.includes(flag);
 const isSome = (minor) => Boolean(minor) && minor !== "0";
 // A row that only continues a hold has that hold's id, a space and a number.
 const isSuccessor = (one) => has(one, "pending") && one.id.includes(" ");
+const deadline = (one) => `${time(new Date(Date.parse(`${one.time.slice(0, 19)}Z`) + one.timeout_s * 1000).toISOString())} UTC`;
 const parties = (one) => [link("account", one.debit_account), link("account", one.credit_account)];
 
 export const marks = (transfer) => (has(transfer, "forced") ? [" ", badge("forced", "warn")] : []);
@@ -66,10 +67,10 @@ function retell(items, isComplete) {
   const shown = (minor) => amount(String(minor), first);
 
   function titleOf(one, minor) {
-    if (has(one, "pending")) return ["Hold placed", minor];
+    if (has(one, "pending")) return ["Hold placed", minor, one.timeout_s && `until ${deadline(one)}`];
     if (has(one, "adjust")) {
       const [before, after] = [sums.total, (sums.total = BigInt(one.hold_total ?? 0))];
-      return [after > before ? "Hold raised to" : after < before ? "Hold lowered to" : "Hold renewed for", after];
+      return [after > before ? "Hold raised to" : after < before ? "Hold lowered to" : "Hold renewed for", after, one.timeout_s && `deadline moved to ${deadline(one)}`];
     }
     if (has(one, "void_pending")) return ["Hold voided, which released", minor];
     if (has(one, "reversal")) {

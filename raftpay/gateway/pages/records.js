@@ -16,6 +16,8 @@ export const time = (timestamp) => timestamp.slice(0, 19).replace("T", " ");
 export const amount = (minor, { decimals, currency }) => `${money(minor, decimals)} ${currency}`;
 export const figures = (named) =>
   element("dl", { class: "figures" }, ...Object.entries(named).map(([name, value]) => element("div", {}, element("dt", {}, name), element("dd", {}, value))));
+// Whether raftpay keeps this account or group for its audit log or its record of paid files (ledger/internal.py).
+export const isInternal = (id, currency) => currency === "XXX" && /^raftpay( |:(files|runs|$))/.test(id);
 // A browser resolves these in a path, however they are encoded.
 export const fitsPath = (id) => ![".", ".."].includes(id);
 
@@ -58,11 +60,14 @@ export const saving = (label, path, name) => action(label, () => download(path, 
 
 export async function nextPage(path, query, cursor) {
   let page = { next: cursor };
+  let finality;
   for (let asked = 0; asked < EMPTY_PAGES_MAX; asked++) {
     page = await ask(withQuery(path, { limit: PAGE, ...query, cursor: page.next }));
+    // Only the first page says whether the figures are final, and it may be an empty one.
+    finality ??= { is_final: page.is_final, notice: page.notice };
     if (page.items.length || !page.next) break;
   }
-  return page;
+  return { ...page, ...finality };
 }
 
 // A table that grows page by page; null if there is nothing. kind.complete: may replace the items of a page.
@@ -84,7 +89,8 @@ export const field = (label, name, value, attributes) =>
   element("label", {}, label, element("input", { name, value: value ?? "", spellcheck: "false", autocapitalize: "off", ...attributes }));
 
 export function byField(by) {
-  const choice = element("select", { name: "by" }, new Option("Booking (UTC)", ""), new Option("Value date", "value", false, by === "value"));
+  const labels = { "": "Value date if closed", booking: "Booking", value: "Value date" };
+  const choice = element("select", { name: "by" }, ...Object.entries(labels).map(([value, label]) => new Option(label, value, false, by === value)));
   return element("label", {}, "Dated by", choice);
 }
 
@@ -103,18 +109,24 @@ export function visit(asked) {
   dispatchEvent(new HashChangeEvent("hashchange"));
 }
 
-// The first and the last day of the month so many before this one.
-export function month(before) {
-  const now = new Date();
-  const day = (months, date) => new Date(Date.UTC(now.getUTCFullYear(), now.getUTCMonth() + months, date)).toISOString().slice(0, 10);
-  return { from: day(-before, 1), to: day(1 - before, 0) };
-}
-
-// Whether the figures up to that value date are final. Ask before reading them: the lock may come in between.
-export async function lockNote(day, by) {
+// Reads the ledger's calendar. The browser's own clock and zone decide no day.
+export async function readCalendar() {
   const { closed_through } = await ask("v1/period");
+  const { today, offset_minutes } = await ask("v1/clock");
+  const [year, month] = today.split("-").map(Number);
+  const day = (months, date) => new Date(Date.UTC(year, month - 1 + months, date)).toISOString().slice(0, 10);
+  const offset = `${offset_minutes < 0 ? "-" : "+"}${new Date(Math.abs(offset_minutes) * 60_000).toISOString().slice(11, 16)}`;
   const lock = closed_through ? `The ledger is closed through ${closed_through}.` : "No period is closed.";
-  if (!day || by !== "value") return quiet(lock);
-  if (closed_through && day <= closed_through) return quiet(badge("Final", "good"), ` ${lock}`);
-  return quiet(badge("Open", "warn"), ` A back-dated transfer can still change these figures. ${lock}`);
+  const summary = `${lock} Days end at midnight UTC${offset_minutes ? offset : ""}.`;
+  return {
+    // The first and the last day of the month so many before this one.
+    month: (before) => ({ from: day(-before, 1), to: day(1 - before, 0) }),
+    // Unless the reader has chosen, a view that ends on a closed day goes by value date, which gives the final figures.
+    dating: (last, by) => ({ by: by || (last && closed_through && last <= closed_through ? "value" : "booking"), zone: "ledger" }),
+    // Says whether the first page of a statement or of sums is final.
+    note({ is_final, notice }) {
+      if (is_final) return quiet(badge("Final", "good"), ` By value date. ${summary}`);
+      return notice ? quiet(badge("Not final", "warn"), `${notice.replace("Not final:", "")} ${summary}`) : quiet(summary);
+    },
+  };
 }

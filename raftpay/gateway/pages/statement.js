@@ -3,7 +3,7 @@
 import { element, money } from "./elements.js";
 import { ask } from "./gateway.js";
 import { marks } from "./payments.js";
-import { amount, byField, field, figures, filters, link, listing, lockNote, month, nextPage, pathOf, quiet, remarks, saving, time, withQuery } from "./records.js";
+import { amount, byField, field, figures, filters, link, listing, nextPage, pathOf, quiet, readCalendar, remarks, saving, time, withQuery } from "./records.js";
 
 const LINES = {
   columns: { "Booked (UTC)": "time", Id: "id", Counterparty: "id", Reference: "text", "Value date": "time", Amount: "number", Balance: "number" },
@@ -14,12 +14,15 @@ const LINES = {
 };
 
 export async function* statement(id, { from, to, by }) {
-  const [path, period] = [pathOf("accounts", id), { from, to, by }];
+  const path = pathOf("accounts", id);
   const account = await ask(path);
+  const { month, dating, note } = await readCalendar();
+  const period = { from, to, ...dating(to, by) };
   yield figures({
     "Balance now": amount(account.balance, account),
     Held: link("holds", id, {}, amount(account.debits_pending, account)),
     Available: account.available === null ? "no limit" : amount(account.available, account),
+    ...(account.available !== null && { "Overdraft limit": amount(account.overdraft_limit, account) }),
     Status: account.status,
   });
   yield element("p", { class: "text" }, ...remarks(account));
@@ -33,11 +36,11 @@ export async function* statement(id, { from, to, by }) {
     saving("Download CSV", withQuery(`${path}/statement.csv`, period), `${name}.csv`),
     saving("camt.053", withQuery(`${path}/camt053`, period), `${name}.xml`),
   );
-  if (by === "value") yield await lockNote(to, by);
   // A period reads from its opening balance on. Without one, the latest lines matter most.
-  const query = { ...period, newest_first: !from && by !== "value" };
+  const query = { ...period, newest_first: !from && period.by !== "value" };
   const page = await nextPage(`${path}/statement`, query);
   if (from || to) {
+    yield note(page);
     const change = String(BigInt(page.closing_balance) - BigInt(page.opening_balance));
     yield figures({ "Opening balance": amount(page.opening_balance, page), Change: amount(change, page), "Closing balance": amount(page.closing_balance, page) });
   }

@@ -382,7 +382,7 @@ class Queries:
         """end: the row from which nothing counts."""
         check_limit(query.limit)
         rows, cursor = yield from value_page(self._books, self._all, query, end)
-        return Page([self.record_of(row, "") for row in rows], cursor)
+        return Page([self.record_of(row, "") for row in rows if row.amount], cursor)
 
     def summing(self, query: BalancesQuery, end: Position, names: tuple[str, str]) -> Summing:
         return Summing(self._books, self._all, query, end, names)

@@ -35,23 +35,26 @@ async def camt053(client: AsyncClient, account: AccountRecord, period: Period) -
     Raises ConfigError if ISO 20022 cannot express the currency (before the first piece) or an amount. After any error,
     and if the lines do not lead to the closing balance, the document has no end, so that no reader takes it as whole.
     """
+    clock = await client.clock()
     if not period.days:
-        period = replace(period, offset_minutes=(await client.period()).offset_minutes)
+        period = replace(period, offset_minutes=clock.offset_minutes)
     found = await AsyncStatement.open(client, account, period)
     units = await units_for(client, [account.currency])
-    yield camt_head(found, units).encode()
+    yield camt_head(found, units, now_ns=clock.time).encode()
     async for lines in found.pages():
         yield camt_entries(lines, period, units).encode()
     found.check_total()
     yield TAIL.encode()
 
 
-def camt_head(found: Reading, units: Units = NO_UNITS) -> str:
+def camt_head(found: Reading, units: Units = NO_UNITS, *, now_ns: int = 0) -> str:
     """An open period runs from the opening of the account, and until now. Value dates may be earlier: from 1970.
+
+    now_ns is the ledger's time. Without it, this machine's clock is used.
 
     Raises ConfigError if ISO 20022 cannot express the currency or a balance.
     """
-    account, period, now_ns = found.account, found.period, time.time_ns()
+    account, period, now_ns = found.account, found.period, now_ns or time.time_ns()
     last = min(period.last, max(now_ns, found.closing.timestamp))
     opening, closing = (
         (min(period.first if period.days else period.first or account.created_at, last), found.opening.balance),
