@@ -16,7 +16,6 @@ from raftpay.raft.messages import AppendReply, Outgoing
 from raftpay.raft.replication import Replication
 from raftpay.raft.snapshots import Snapshots
 from raftpay.storage.journal import Journal
-from raftpay.storage.sim_disk import SimFile
 from raftpay.storage.snapshots import SnapshotInfo, SnapshotStore, _read_block
 from tests.sim.remedies.mutations import Around, Given, ReadAs, Returns, Skipped
 from tests.sim.remedies.removal import Removal
@@ -128,7 +127,7 @@ REMOVALS: Final = (
         "fetched-fsync",
         "S5, D6",
         "a fetched snapshot is installed before its bytes are fsynced",
-        (Skipped(SimFile.fdatasync, within=SnapshotStore.receive),),
+        (Returns(SnapshotStore._sync_part, (), within=SnapshotStore.receive),),
     ),
     Removal(
         "snapshot-crc",

@@ -4,14 +4,16 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Final
 
+from raftpay.lease_clock import LeaseClock
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.live.following import Following
 from raftpay.recovery.live.inheriting import Inheriting, lease_of
+from raftpay.recovery.live.promoting import Promoting
 from raftpay.recovery.live.shipping import Shipping
 from raftpay.recovery.live.succession import Fence
 from raftpay.recovery.stores.bucket import ReplyError
 from raftpay.replica.epochs import Epoch
-from raftpay.sim.story import LEASE_S, LEASES, Ending, Story
+from raftpay.sim.story import LEASE_S, LEASES, Ending, Lull, Story, Suspend
 from raftpay.sim.target import Weather
 from tests.sim.remedies.mutations import Around, Instead, ReadAs, Returns, Skipped
 from tests.sim.remedies.removal import Removal
@@ -57,6 +59,24 @@ REMOVALS: Final = (
         faults=("none",),
         story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S),
         violation=_TWO,
+    ),
+    Removal(
+        "lease-counts-a-vm-pause",
+        "standby",
+        "a lease does not run out while its machine is paused",
+        (Instead(LeaseClock.now_s, lambda self: self._boot_ns() / 1e9),),
+        faults=("none",),
+        story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S, suspend=Suspend.VM_PAUSE),
+        violation=_TWO,
+    ),
+    Removal(
+        "room-for-a-block",
+        "standby",
+        "an armed standby believes that a target works if it takes a small object",
+        (Skipped(Promoting._check_room),),
+        faults=("none",),
+        story=Story(ending=Ending.PROMOTION, lease_s=LEASE_S, is_armed=True, lull=Lull.FULL),
+        violation="no needless promotion",
     ),
     Removal(
         "states-name-the-lease",
