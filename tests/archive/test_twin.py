@@ -44,7 +44,7 @@ def check_statements(pair: SideBySide, dice: Random) -> None:
         lines = [line for page in found.pages() for line in page]
 
         moved = [t for t in twin.transfers.values() if name in (t.debit_account, t.credit_account)]
-        moved = [t for t in moved if first <= t.timestamp <= last and not t.flags & (PENDING | VOID)]
+        moved = [t for t in moved if first <= t.timestamp <= last and t.amount and not t.flags & (PENDING | VOID)]
         assert [line.transfer.id for line in lines] == [t.id for t in moved], (name, first, last)
         assert found.difference() == (0, 0)
         closing = twin.balance_at(name, last)
