@@ -325,7 +325,7 @@ def test_an_independent_reader_gets_the_same_sums_from_a_camt_statement(office):
         signed = [
             [each["Amt"].minor * (-1, 1)[each["CdtDbtInd"] == "CRDT"] for each in found[key]] for key in ("Bal", "Ntry")
         ]
-        assert (signed[0], sum(signed[1]), len(signed[1])) == ([0, balance], balance, PAGE_TRANSFERS + 2)
+        assert (signed[0], sum(signed[1]), len(signed[1])) == ([0, balance], balance, PAGE_TRANSFERS + 1)
         assert [first.findtext(f".//{name}") for name in ("EndToEndId", "UETR", "IBAN")] == ["INV-7", UETRS[40], ANN]
         assert second.findtext(".//Ustrd") == '=1+1 <b>&"\ufffd\ufffd\r\n'
         assert json.loads(second.findtext("AddtlTxInf")) == {"order": "=7", "uetr": "none"}
