@@ -2,6 +2,7 @@
 
 import click
 
+from raftpay.errors import Rejected
 from raftpay.ledger.types import COMMAND_VERSION
 from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -37,7 +38,13 @@ def finish(settings: Settings, yes: bool) -> int:
             if not yes and not is_wanted("Finish the upgrade?"):
                 say("Nothing was changed.")
                 return ExitCode.NOT_COMMITTED
-            version = client.finish_upgrade()
+            before, version = version, client.finish_upgrade()
+            # A leader of an older release confirms the newest version that it knows.
+            if version == before:
+                raise Rejected(
+                    f"the cluster still has command version {version}, because its leader runs an older release: "
+                    "upgrade all nodes first. Nothing was changed"
+                )
             told = f"The cluster has command version {version}. Remove RAFTPAY_HOLD_UPGRADE; that needs no restart."
             settings.settle(told)
     emit({"command_version": version}, is_json=settings.is_json, table=lambda: [told])
