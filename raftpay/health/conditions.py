@@ -84,7 +84,8 @@ CONDITIONS: Final = {
             "max by (job) (raftpay_is_leader * (raftpay_sample_age_seconds < bool 10)) == 0 "
             f"or max by (job) {_NODES_UP} == 0",
         ),
-        "Start the missing nodes with their own disks: `raftpay node run --name NAME`. If most disks are lost for "
+        "Start the missing nodes with their own disks: `raftpay node run --name NAME`, or under `raftpay up`, "
+        "`raftpay local start NAME`. If most disks are lost for "
         "good, stop all nodes, then use `raftpay recover plan` on the surviving disks, or `raftpay restore` from the "
         "backup. Do not run `raftpay found`.",
         effect=STOPPED,
@@ -174,7 +175,8 @@ CONDITIONS: Final = {
     "node_down": HealthCondition(
         "{node} is down",
         Alert("NodeDown", "1m", f"{_NODES_UP} == 0 or raftpay_sample_age_seconds > 10"),
-        "Read the end of its log, and start it: `raftpay node run --name {node}`. If its machine is lost, replace it: "
+        "Read the end of its log, and start it: `raftpay node run --name {node}`, or under `raftpay up`, "
+        "`raftpay local start {node}`. If its machine is lost, replace it: "
         "`raftpay member replace {node} --with NAME=HOST`.",
         when="Also if it hangs, or keeps restarting.",
         cause=Cause.NODE_DOWN,
