@@ -17,6 +17,7 @@ def upgrade() -> None:
 
     A cluster switches to the new format when its last node is upgraded, and cannot go back. To keep the way back open,
     start the upgraded nodes with RAFTPAY_HOLD_UPGRADE=0.4.0 in their environment. `raftpay status` shows the hold.
+    Release 0.4.0 itself does not start with that value: set it when you upgrade a node, and remove it if you go back.
     """
 
 

@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
-from raftpay import native
+from raftpay import __version__, native
 from raftpay.config import KIB, MIB, ClusterConfig, StandbyConfig
 from raftpay.errors import ConfigError
 from raftpay.fronts.rpc import ClientFront
@@ -258,7 +258,8 @@ def _replica_options(config: ClusterConfig, sizes: WindowSizes) -> ReplicaOption
 
 def _held_version() -> int:
     found = os.environ.get(HOLD_VARIABLE, "")
-    if found and found not in _HELD_VERSIONS:
+    # Its own name holds nothing. It is set before the next upgrade, and is still there after going back.
+    if found not in ("", __version__, *_HELD_VERSIONS):
         raise ConfigError(
             f"{HOLD_VARIABLE}: found {found!r}, expected {' or '.join(_HELD_VERSIONS)}, the releases that a node can "
             "go back to. Correct it, or unset it to upgrade for good"

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftpay import __version__
 from raftpay.errors import ConfigError, Rejected
 from raftpay.node import Node
 from raftpay.operations import Rejoin
@@ -14,6 +15,16 @@ def test_a_misspelt_hold_keeps_the_node_from_starting_and_so_from_upgrading_for_
 
     with pytest.raises(ConfigError, match=r"RAFTPAY_HOLD_UPGRADE: found 'true', expected 0\.3\.0"):
         run_scenario(lambda: Node.start(make_config(), "n1"))
+
+
+def test_the_hold_for_the_next_upgrade_can_be_set_ahead(run_cluster, monkeypatch) -> None:
+    monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", __version__)
+
+    async def scenario() -> None:
+        async with run_cluster() as cluster:
+            assert (await cluster.leader()).raft.upgrade_holders == []
+
+    run_scenario(scenario)
 
 
 def test_a_site_does_not_lose_its_hold_by_rejoining(run_cluster, tmp_path, monkeypatch) -> None:

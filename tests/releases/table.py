@@ -29,7 +29,7 @@ class Release:
 
     rolls: its nodes and clients talk to present nodes.
     has_transactions: and metadata, and the stream of changes.
-    hold: what RAFTPAY_HOLD_UPGRADE calls it, if present nodes can go back to it.
+    hold: what RAFTPAY_HOLD_UPGRADE calls it, if present nodes can go back to it. command_version: of that hold.
     changed: patterns for the facts of its surface that a later release contradicts.
     """
 
@@ -40,6 +40,7 @@ class Release:
     rolls: bool = True
     has_transactions: bool = False
     hold: str = ""
+    command_version: int = 0
     changed: tuple[str, ...] = ()
 
     def __str__(self) -> str:
@@ -61,8 +62,8 @@ RELEASES: Final = (
     FIRST,
     Release("ca7468e"),
     Release("a623c7f"),
-    Release("7b0d09e", has_transactions=True, hold="0.3.0"),
-    Release("0b34447", has_transactions=True, hold="0.4.0"),
+    Release("7b0d09e", has_transactions=True, hold="0.3.0", command_version=4),
+    Release("0b34447", has_transactions=True, hold="0.4.0", command_version=5),
 )
 
 

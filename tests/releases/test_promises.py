@@ -11,6 +11,7 @@ from packaging.version import Version
 
 import raftpay
 from raftpay import Account, AccountsQuery, Change, Client, Rejected, Transaction, Transfer, TransferQuery
+from raftpay.ledger.types import SETTINGS_VERSION
 from raftpay.sim.mirror import Mirror
 from raftpay_cli.root import run
 from tests.export.ledgers import balances_of, by_duckdb, by_pyarrow
@@ -239,6 +240,9 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
             if release.has_transactions or name != nodes.names[0]:
                 with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
                     seen += client.changes_page(seen[-1].cursor if seen else "start").items
+            with Client(nodes.addresses, deadline_s=DEADLINE_S) as client:
+                # Payment files ask for the time, which an old leader does not tell.
+                assert client.clock().time / 1e9 == pytest.approx(time.time(), abs=DEADLINE_S)
             before = credited(nodes, "till")
             nodes.stop_node(name)
             nodes.run(PRESENT, name, hold=release.hold)
@@ -284,20 +288,24 @@ def upgrade_and_go_back(release: Release, old: Code, nodes: Nodes, target: str) 
         assert command(nodes, f"node ready --name {name}") == 0
     PRESENT.run(folder, ["pay_kinds", "held-"], ["pay_bulk"])
     wait_sealed(nodes)
-    paid, (*_, status), refused, stored = PRESENT.run(
+    paid, (*_, status), answers, stored = PRESENT.run(
         folder,
         ["pay_half", release.payments, "wages.csv"],
         ["must", "export --to export", f"backup now --to {target}", "status"],
-        ["commands", ["unit set USDC 6"]],
+        ["commands", ["unit set GOLD 3"]],
         read,
     )
-    assert "Command version 4 is held by n1, n2." in [one["evidence"] for one in status["findings"]]
-    assert "raftpay upgrade finish" in refused["unit set USDC 6"]["said"]
+    assert f"Command version {release.command_version} is held by n1, n2." in [
+        one["evidence"] for one in status["findings"]
+    ]
+    is_refused = "raftpay upgrade finish" in answers["unit set GOLD 3"]["said"]
+    assert is_refused == (release.command_version < SETTINGS_VERSION)
 
     for name in nodes.names:
         # A node that is stopped leaves a snapshot, and one that is killed only its journal.
         nodes.kill(name) if name == "n2" else nodes.stop_node(name)
-        nodes.run(old, name, hold=release.hold)
+        # 0.4.0 refuses to start with a hold that names itself.
+        nodes.run(old, name, hold="" if release.hold == "0.4.0" else release.hold)
         assert [command(nodes, line) for line in (f"node ready --name {name}", "check")] == [0, 0]
     lines = ["pay wages.csv", "export --to export", f"backup verify --all --from {target}", "check --deep --data n1"]
     found, results, _ = old.run(folder, read, ["go_on", "held-"], ["must", *lines])
