@@ -6,8 +6,11 @@ from datetime import date, datetime, timedelta
 import pytest
 
 from raftpay import Account, BalancesQuery, PeriodLock, Transfer, TransferFlag, ValueQuery
+from raftpay.app.periods import Period
 from raftpay.app.sending import send
+from raftpay.app.statement import Statement
 from raftpay.ledger.internal import FILES, RUNS
+from raftpay.payments.iso20022.camt import camt_head
 from raftpay.times import parse_time
 from tests.cli.test_ledger_commands import answer, raftpay
 
@@ -98,6 +101,13 @@ def test_a_statement_by_value_date(web):
 
 
 @pytest.mark.long
+def test_camt053_without_a_period_dates_its_balances_by_the_days_of_the_ledger(client):
+    (account,) = client.lookup_accounts(["c:ann"])
+    found = Statement(client, account, Period(offset_minutes=60))
+
+    assert "<Dt>2100-04-01</Dt>" in camt_head(found, now_ns=parse_time("2100-03-31T23:30Z").start)
+
+
 def test_camt053_has_both_dates(web):
     from tests.payments.iso20022.messages import valid  # noqa: PLC0415 - only long tests have its packages
 

@@ -8,6 +8,7 @@ import re
 import time
 from collections.abc import AsyncGenerator
 from dataclasses import replace
+from datetime import timedelta, timezone
 from typing import Final
 
 from raftpay import money
@@ -55,6 +56,10 @@ def camt_head(found: Reading, units: Units = NO_UNITS, *, now_ns: int = 0) -> st
     Raises ConfigError if ISO 20022 cannot express the currency or a balance.
     """
     account, period, now_ns = found.account, found.period, now_ns or time.time_ns()
+    if (period.first, period.last) == (_ALWAYS.first, _ALWAYS.last):
+        # No date was given that could imply a zone. In UTC, an entry could be dated after the closing balance.
+        zone = timezone(timedelta(minutes=period.offset_minutes))
+        period = replace(period, zones=(zone, zone))
     last = min(period.last, max(now_ns, found.closing.timestamp))
     opening, closing = (
         (min(period.first if period.days else period.first or account.created_at, last), found.opening.balance),
