@@ -6,11 +6,13 @@ raftpay works without it, so a missing compiler is only a warning.
 import os
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 import sysconfig
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -22,7 +24,8 @@ from packaging.tags import sys_tags
 GLIBC_MINOR_MIN = 17
 FOLDER = Path("raftpay", "native")
 # Read before any thread starts: sysconfig hands out its table while it is still filling it.
-SUFFIX, LINKER = sysconfig.get_config_vars("EXT_SUFFIX", "LDSHARED")
+SUFFIX, COMPILER, LINKER = sysconfig.get_config_vars("EXT_SUFFIX", "CC", "LDSHARED")
+HEADERS = Path(sysconfig.get_path("include"))
 
 
 class NativeBuildHook(BuildHookInterface[Any]):
@@ -48,44 +51,65 @@ def portable_tag(modules: list[Path]) -> str | None:
 
 def build(root: Path) -> list[Path]:
     """Compiles the modules side by side. Returns all of them, or none after a warning: raftpay uses all or none."""
-    try:
-        with ThreadPoolExecutor(os.cpu_count()) as threads:
-            return list(threads.map(compiled, sorted((root / FOLDER).glob("*.pyx"))))
-    except (OSError, subprocess.CalledProcessError) as error:
-        reason = (getattr(error, "stderr", "") or str(error)).strip()
-        print(f"raftpay is not compiled and will be several times slower: {reason}", file=sys.stderr)
-        return []
+    sources = sorted((root / FOLDER).glob("*.pyx"))
+    if outdated := [source for source in sources if is_outdated(source)]:
+        try:
+            compiler = compiler_command()
+            names = ", ".join(source.name for source in outdated)
+            print(f"Compiling {names} with {compiler[0]}. This can take a minute.", file=sys.stderr)
+            with ThreadPoolExecutor(os.cpu_count()) as threads:
+                list(threads.map(partial(compile_module, compiler), outdated))
+        except (OSError, subprocess.CalledProcessError) as error:
+            for source in filter(is_outdated, outdated):
+                source.with_suffix(SUFFIX).unlink(missing_ok=True)
+            reason = (getattr(error, "stderr", "") or str(error)).strip()
+            print(f"raftpay is not compiled and will be several times slower: {reason}", file=sys.stderr)
+            return []
+    return [source.with_suffix(SUFFIX) for source in sources]
 
 
-def compiled(source: Path) -> Path:
-    """Compiles a module unless it is newer than its sources. Raises OSError and CalledProcessError.
+def compiler_command() -> list[str]:
+    """Returns the command that turns a C file into a module. It honours CC and LDSHARED as setuptools does.
 
-    NAME.pyx includes NAME_*.pxi. CFLAGS in the environment are added to the compiler's.
+    Raises FileNotFoundError if the compiler or Python's headers are missing, before Cython spends any time.
     """
+    command = os.environ.get("LDSHARED") or LINKER.replace(COMPILER, os.environ.get("CC") or COMPILER, 1)
+    # Without the folders of this machine's Python.
+    words = [word for word in shlex.split(command) if "-rpath," not in word]
+    if not shutil.which(words[0]):
+        raise FileNotFoundError(f"the C compiler {words[0]} was not found. Install it, or name another in CC")
+    if not (HEADERS / "Python.h").exists():
+        raise FileNotFoundError(f"{HEADERS} has no Python.h. Install Python's headers, such as Debian's python3-dev")
+    return words
+
+
+def parts_of(source: Path) -> list[Path]:
+    """Returns NAME.pyx and the files NAME_*.pxi, which it includes."""
+    return [source, *sorted(source.parent.glob(f"{source.stem}_*.pxi"))]
+
+
+def is_outdated(source: Path) -> bool:
     module = source.with_suffix(SUFFIX)
-    sources = [source, *sorted(source.parent.glob(f"{source.stem}_*.pxi"))]
-    if module.exists() and all(module.stat().st_mtime > path.stat().st_mtime for path in sources):
-        return module
+    return not module.exists() or any(module.stat().st_mtime <= path.stat().st_mtime for path in parts_of(source))
+
+
+def compile_module(compiler: list[str], source: Path) -> None:
+    """Compiles one module, adding the CFLAGS of the environment. Raises OSError and CalledProcessError."""
+    module = source.with_suffix(SUFFIX)
+    crc = crc32(b"".join(path.read_bytes() for path in parts_of(source)))
+    # NDEBUG removes the asserts in Python's C headers, not ours. Debug information takes time, and would only refer
+    # to a C file that is deleted.
+    flags = ["-O3", "-g0", "-fPIC", "-DNDEBUG", "-I", str(HEADERS), f"-DRAFTPAY_SOURCE={crc}"]
+    flags += shlex.split(os.environ.get("CFLAGS", ""))
     with tempfile.TemporaryDirectory(dir=source.parent) as folder:
         translated, made = Path(folder, "module.c"), Path(folder, module.name)
-        # Without the folders of this machine's Python.
-        compiler = [word for word in shlex.split(LINKER) if "-rpath," not in word]
-        # NDEBUG removes the asserts in Python's C headers, not ours.
-        flags = ["-O3", "-fPIC", "-DNDEBUG", "-I", sysconfig.get_path("include")]
-        crc = crc32(b"".join(path.read_bytes() for path in sources))
-        flags += [f"-DRAFTPAY_SOURCE={crc}", *shlex.split(os.environ.get("CFLAGS", ""))]
-        try:
-            for command in (
-                [sys.executable, "-m", "cython", "-3", str(source), "-o", str(translated)],
-                [*compiler, *flags, str(translated), "-o", str(made)],
-            ):
-                subprocess.run(command, check=True, capture_output=True, text=True)
-        except (OSError, subprocess.CalledProcessError):
-            module.unlink(missing_ok=True)
-            raise
+        for command in (
+            [sys.executable, "-m", "cython", "-3", str(source), "-o", str(translated)],
+            [*compiler, *flags, str(translated), "-o", str(made)],
+        ):
+            subprocess.run(command, check=True, capture_output=True, text=True)
         # A running node keeps the module that it has loaded.
         made.replace(module)
-    return module
 
 
 if __name__ == "__main__":

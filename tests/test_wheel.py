@@ -8,6 +8,7 @@ from zipfile import ZipFile
 
 import pytest
 
+import hatch_build
 from raftpay import native
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -36,9 +37,25 @@ def test_a_wheel_with_the_compiled_ledger_is_for_other_machines_too(tmp_path: Pa
     assert len(modules) == 3
 
 
-@pytest.mark.long
 def test_without_a_compiler_there_is_a_wheel_and_one_warning(tmp_path: Path) -> None:
     wheel, said = built(tmp_path, "*.so")
 
     assert wheel.name.endswith("-py3-none-any.whl")
     assert said.count("raftpay is not compiled") == 1
+    assert "was not found. Install it, or name another in CC" in said
+    assert "Compiling" not in said
+
+
+@pytest.mark.skipif(not (hatch_build.HEADERS / "Python.h").exists(), reason="needs Python's headers")
+def test_the_compiler_in_cc_is_called_with_its_arguments(tmp_path, monkeypatch, capsys):
+    (tmp_path / hatch_build.FOLDER).mkdir(parents=True)
+    (tmp_path / hatch_build.FOLDER / "tiny.pyx").write_text("x = 1\n")
+    (tmp_path / "cc.sh").write_text('echo "called with $1" >&2; exit 1\n')
+    monkeypatch.setenv("CC", f"sh {tmp_path}/cc.sh --mine")
+    monkeypatch.delenv("LDSHARED", raising=False)
+
+    assert hatch_build.build(tmp_path) == []
+
+    announced, warned = capsys.readouterr().err.splitlines()
+    assert announced.startswith("Compiling tiny.pyx with sh.")
+    assert warned.endswith("slower: called with --mine")
