@@ -5,13 +5,14 @@ import os
 import signal
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from raftpay.local.cluster import LocalCluster
 from tests.scripted_s3 import ScriptedS3, keep_s3_clients_local
+
+pytest_plugins = ["tests.tiers"]
 
 # When all stop at once nobody is left to hand leadership to; the leader need not look for long.
 QUICK = "[raft]\ntransfer_timeout_s = 0.2\n"
@@ -33,12 +34,6 @@ settings.load_profile("any machine")
 def pytest_xdist_auto_num_workers() -> int:
     """Many tests wait for elections and fsyncs: three workers keep two cores busy."""
     return (os.cpu_count() or 2) * 3 // 2
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """`make test` does not import a module whose tests are all long: it may need packages that are not installed."""
-    is_candidate = config.option.markexpr == "not long" and collection_path.match("test_*.py")
-    return (is_candidate and "\npytestmark = pytest.mark.long\n" in collection_path.read_text()) or None
 
 
 def pytest_collection_finish() -> None:
@@ -63,7 +58,7 @@ def scripted_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedS3]:
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+def cluster(processes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
     """A cluster of three processes, for all tests of a module."""
     running = LocalCluster(tmp_path_factory.mktemp("cluster") / "data", settings=QUICK)
     try:

@@ -118,6 +118,7 @@ class Module:
     path: Path
     text: str
     tree: ast.Module
+    nodes: list[ast.AST]
     imports: tuple[tuple[int, str], ...]
 
     @property
@@ -129,11 +130,11 @@ class Module:
 
     @property
     def functions(self) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-        return (node for node in ast.walk(self.tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
+        return (node for node in self.nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
 
 
-def imports_of(tree: ast.Module, package: str) -> Iterator[tuple[int, str]]:
-    for node in ast.walk(tree):
+def imports_of(nodes: list[ast.AST], package: str) -> Iterator[tuple[int, str]]:
+    for node in nodes:
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name
@@ -152,7 +153,8 @@ def read_module(package: str, folder: Path, path: Path) -> Module:
     text = path.read_text()
     tree = ast.parse(text)
     own_package = name if path.name == "__init__.py" else name.rpartition(".")[0]
-    return Module(name, path, text, tree, tuple(imports_of(tree, own_package)))
+    nodes = list(ast.walk(tree))
+    return Module(name, path, text, tree, nodes, tuple(imports_of(nodes, own_package)))
 
 
 @pytest.fixture(scope="module")
@@ -165,7 +167,6 @@ def house() -> dict[str, Module]:
     return {module.name: module for module in modules}
 
 
-@pytest.mark.long
 def test_a_door_opens_only_downward(house: dict[str, Module]) -> None:
     wrong = []
     for module in house.values():
@@ -219,7 +220,7 @@ def test_the_ledger_is_pure(house: dict[str, Module]) -> None:
     waits = [
         f"{module.path}:{node.lineno}"
         for module in ledger
-        for node in ast.walk(module.tree)
+        for node in module.nodes
         if isinstance(node, ast.Await | ast.AsyncFunctionDef)
     ]
 
@@ -316,7 +317,7 @@ def test_only_wire_opens_tcp_connections(house: dict[str, Module]) -> None:
         for module in house.values()
         # The gateway speaks HTTP, and is no part of a node.
         if module.room not in ("wire", "sim") and module.name != "raftpay.gateway.server"
-        for node in ast.walk(module.tree)
+        for node in module.nodes
         if isinstance(node, ast.Attribute) and node.attr in opening
     ]
 

@@ -27,7 +27,7 @@ def accounts(web):
 
 
 @pytest.fixture(scope="module")
-def secure_cluster(tmp_path_factory):
+def secure_cluster(processes, tmp_path_factory):
     with loaded_cluster(tmp_path_factory.mktemp("secure") / "data", settings=f"{QUICK}[tls]\n", accounts=2) as cluster:
         yield cluster
         cluster.kill_all()

@@ -12,7 +12,7 @@ from tests.node.cluster import Cluster, cluster_text
 
 
 @pytest.fixture
-def make_config(tmp_path: Path) -> Callable[..., ClusterConfig]:
+def make_config(in_process_nodes, tmp_path: Path) -> Callable[..., ClusterConfig]:
     """A configuration of three nodes with small files; settings: TOML such as "[limits]\\nconnections_max = 2\\n"."""
 
     def make(settings: str = "") -> ClusterConfig:

@@ -32,7 +32,7 @@ class S3Server:
 
 
 @pytest.fixture(scope="session")
-def s3_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
+def s3_server(outside_programs, tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
     """A server with an empty bucket."""
     folder = tmp_path_factory.mktemp("s3")
     ports = dict(zip(LISTENING, free_ports(len(LISTENING)), strict=True))

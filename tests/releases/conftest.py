@@ -10,12 +10,12 @@ from tests.releases.table import Code, Nodes, Release, unpack
 
 
 @pytest.fixture(scope="session")
-def code_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[Release], Code]:
+def code_of(earlier_releases, tmp_path_factory: pytest.TempPathFactory) -> Callable[[Release], Code]:
     return functools.cache(lambda release: unpack(release, tmp_path_factory.mktemp(release.commit)))
 
 
 @pytest.fixture
-def make_nodes(tmp_path: Path) -> Iterator[Callable[..., Nodes]]:
+def make_nodes(processes, tmp_path: Path) -> Iterator[Callable[..., Nodes]]:
     """make_nodes(NAME, settings): a cluster in that folder, which is killed after the test."""
     made: list[Nodes] = []
 
