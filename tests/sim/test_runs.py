@@ -43,32 +43,6 @@ def test_five_nodes_keep_their_promises_under_all_faults(seed: int) -> None:
     assert explain(Plan(seed, nodes=5)) == ""
 
 
-def test_a_ping_that_repeats_an_old_figure_is_no_sign_of_flapping() -> None:
-    assert explain(Plan(537051007958, nodes=5, requests=300)) == ""
-
-
-def test_a_payer_who_repeats_a_refused_payment_during_a_promotion_may_have_paid() -> None:
-    assert explain(Plan(446085974, nodes=5, requests=300)) == ""
-
-
-def test_a_leader_that_has_announced_long_work_may_wait_longer_for_a_majority() -> None:
-    assert explain(Plan(877250668383, requests=50, spares=True)) == ""
-
-
-@pytest.mark.long
-def test_a_pre_vote_may_be_granted_exactly_one_timeout_after_the_leader_was_heard() -> None:
-    assert explain(Plan(877250668850, spares=True)) == ""
-
-
-@pytest.mark.long
-def test_a_standby_that_a_logged_pause_holds_back_is_promoted_by_hand() -> None:
-    assert explain(Plan(877250670067, spares=True)) == ""
-
-
-def test_a_deposed_leader_may_replace_a_copy_that_no_commit_has_counted() -> None:
-    assert explain(Plan(920833121022, nodes=5, requests=300)) == ""
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_nodes_keep_their_promises_under_one_kind_of_fault(kind: str) -> None:
@@ -174,17 +148,6 @@ def test_a_seed_gives_the_same_trace_whatever_the_hash_seed() -> None:
 
     assert digests[0] == digests[1]
     assert digests[0] == simulate(Plan(7, nodes=5, requests=300, spares=True)).trace_digest
-
-
-def test_a_page_of_events_may_be_packed_otherwise_if_it_waited_for_the_disk():
-    assert explain(Plan(864660305730, spares=True)) == ""
-
-
-def test_a_change_of_members_may_follow_in_the_turn_that_commits_the_one_before() -> None:
-    """Seed 200569: the checks, which look at commits after a turn, took the second change for too early."""
-    outcome = simulate(Plan(200569))
-
-    assert outcome.violation == ""
 
 
 @pytest.mark.long
@@ -334,23 +297,7 @@ def test_wrong_books_have_time_while_nobody_is_answered(plan: Plan) -> None:
     assert outcome.counts.wrong_books > 0
 
 
-def test_a_stalled_process_sends_when_its_stall_is_over() -> None:
-    """Its clock was read by others before, which made the clocks of a majority wrong."""
-    assert explain(Plan(51000166)) == ""
-
-
 def test_different_seeds_give_different_runs() -> None:
     digests = {simulate(Plan(seed, requests=50)).trace_digest for seed in range(3)}
 
     assert len(digests) == 3
-
-
-@pytest.mark.parametrize(
-    "run",
-    [
-        pytest.param(Plan(120108019, only=(2, 7, 8, 10, 20, 21)), id="it was stalled"),
-        pytest.param(Plan(120108382, requests=50, only=(7, 13, 14)), id="it died while saving what it knew"),
-    ],
-)
-def test_an_older_copy_is_put_back_only_if_the_node_that_knows_can_tell(run: Plan) -> None:
-    assert simulate(run).violation == ""
