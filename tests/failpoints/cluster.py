@@ -1,34 +1,25 @@
 """A cluster whose nodes are told where to end, and the load on it: what test_steps.py is made of."""
 
 import contextlib
-import os
-import select
-import signal
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 
 from raftpay.archive.deep import check_archive
 from raftpay.archive.parquet.parquet import ColumnStore
 from raftpay.client import Client
-from raftpay.config import load, render_local
 from raftpay.ledger import CreateTransferResult
 from raftpay.ledger.snapshot.window import WindowSizes
 from raftpay.ledger.types import Account, Transfer
-from raftpay.local.ports import free_pairs
+from raftpay.local.cluster import LocalCluster
 from raftpay.ops.check import check_books
-from raftpay.ops.found import found
-from raftpay.ops.probe import probe
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.rebuilding import rebuilt
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.storage.disk import RealDisk
 from tests.failpoints.steps import ARMED_NAME, DONE_NAME
-from tests.pidfds import pidfd_open, pidfd_send_signal
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 DEADLINE_S = 60.0
@@ -40,102 +31,65 @@ BATCH = 50
 REFERENCE = "r" * 140
 
 
-class LauncherNode:
-    """A node, by the launcher of its lives (process.py). folder: of the whole cluster."""
+class Victim:
+    """The node that kills itself at each step that changes its disk."""
 
-    def __init__(self, folder: Path, name: str, config: Path, *, is_thorough: bool) -> None:
-        self.name, self.log, self.steps = name, folder / f"{name}.log", folder / f"{name}-steps"
-        self.steps.mkdir()
-        command = [sys.executable, "-m", "tests.failpoints.process", str(config), name, str(self.log), str(self.steps)]
-        command += ["thorough"] if is_thorough else []
-        self._launcher = subprocess.Popen(command, cwd=ROOT, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        # Of the life under way, readable once it has ended; None between two.
-        self._life: int | None = None
+    name = "n3"
 
-    def begin(self) -> None:
-        """Begin a life."""
-        assert self._life is None
-        assert self._launcher.stdin is not None
-        self._launcher.stdin.write("\n")
-        self._launcher.stdin.flush()
-        self._life = pidfd_open(int(self._line()))
+    def __init__(self, cluster: LocalCluster) -> None:
+        self._cluster, self._steps = cluster, steps_folder(cluster, self.name)
 
     def has_ended(self) -> bool:
-        return self._life is None or bool(select.select([self._life], [], [], 0)[0])
-
-    def end(self, number: signal.Signals) -> int:
-        """End the life by this signal, if it has not ended itself; returns how it ended: -9 by SIGKILL."""
-        assert self._life is not None
-        with contextlib.suppress(ProcessLookupError):  # ended, and seen by the launcher
-            pidfd_send_signal(self._life, number)
-        os.close(self._life)
-        self._life = None
-        return int(self._line())
-
-    def close(self) -> None:
-        if self._life is not None:
-            self.end(signal.SIGKILL)
-        with self._launcher:  # which closes its pipes, and waits for it
-            pass
+        return self._cluster.pid(self.name) is None
 
     def arm(self, *, is_armed: bool) -> None:
         """Let it end at the next step that it has not ended at, or let it live."""
-        armed = self.steps / ARMED_NAME
+        armed = self._steps / ARMED_NAME
         armed.touch() if is_armed else armed.unlink(missing_ok=True)
 
     def steps_done(self) -> list[str]:
-        done = self.steps / DONE_NAME
+        done = self._steps / DONE_NAME
         return done.read_text().splitlines() if done.exists() else []
 
-    def log_end(self) -> str:
-        return "\n".join(self.log.read_text(errors="replace").splitlines()[-12:])
 
-    def _line(self) -> str:
-        assert self._launcher.stdout is not None
-        line = self._launcher.stdout.readline()
-        assert line, f"the launcher of {self.name} has ended"
-        return line
+def steps_folder(cluster: LocalCluster, name: str) -> Path:
+    folder = cluster.directory / f"{name}-steps"
+    folder.mkdir(exist_ok=True)
+    return folder
 
 
-class FailpointCluster:
+class FailpointCluster(LocalCluster):
     """Three nodes, of which one, the victim, is ended again and again; a client that pays, and knows what it paid.
 
     is_thorough: more steps are told from each other (steps.py).
     """
 
     def __init__(self, folder: Path, *, is_thorough: bool = False) -> None:
-        path = folder / "cluster.toml"
         self.backup = folder / "backup"
         self.backup.mkdir()
         settings = f'[backup]\ntarget = "{self.backup.as_uri()}"\ninterval_s = 0.05\n'
-        path.write_text(render_local(cluster_id="failpoints", ports=free_pairs(3)) + settings)
-        self.config = load(path)
-        self.addresses = {name: node.client for name, node in self.config.nodes.items()}
-        self.nodes = {name: LauncherNode(folder, name, path, is_thorough=is_thorough) for name in self.addresses}
-        self.victim = self.nodes["n3"]
-        self.client = Client(list(self.addresses.values()), deadline_s=DEADLINE_S)
+        super().__init__(folder, settings=settings, environment={"PYTHONPATH": str(ROOT)})
+        self.open()
+        self._depth = "thorough" if is_thorough else "plain"
+        self.victim = Victim(self)
+        self.client = Client(self.addresses, deadline_s=DEADLINE_S)
         self.paid = 0
 
+    def _command(self, name: str) -> list[str]:
+        watched = [sys.executable, "-m", "tests.failpoints.process", str(steps_folder(self, name)), self._depth]
+        return [*watched, "--config", str(self.config_path), "--name", name]
+
     def __enter__(self) -> Self:
-        try:
-            for node in self.nodes.values():
-                node.begin()
-            found(self.config, deadline_s=DEADLINE_S, settled_s=0)
+        with contextlib.ExitStack() as on_failure:
+            on_failure.push(self)
+            super().__enter__()
             self.client.create_accounts([Account(f"a{number}", "EUR") for number in range(ACCOUNTS)])
-        except BaseException:
-            self.close()
-            raise
+            on_failure.pop_all()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.close()
-
-    def close(self) -> None:
+    def __exit__(self, *_error: object) -> None:
         self.client.close()
-        for node in self.nodes.values():
-            node.close()
+        self.kill_all()
 
     def pay(self) -> None:
         """One batch that must be acknowledged, whatever happens to the victim."""
@@ -157,11 +111,11 @@ class FailpointCluster:
 
     def applied(self, name: str) -> int:
         """How far the node has applied; -1 where it does not answer."""
-        status = probe(self.addresses[name])
+        status = self.probe(name)
         return -1 if status is None else status.applied_index
 
     def healthy(self) -> list[str]:
-        return [name for name in self.nodes if name != self.victim.name]
+        return [name for name in self.names if name != self.victim.name]
 
     def first_indexes(self) -> list[int]:
         """Where the journals of the healthy nodes begin."""
@@ -172,9 +126,9 @@ class FailpointCluster:
 
     def check(self) -> None:
         """All nodes answer, and have the same books, which balance."""
-        books = check_books(self.addresses, deadline_s=DEADLINE_S)
-        assert (books.unreachable, books.is_balanced, books.has_equal_digests) == ([], True, True), (
-            self.victim.log_end()
+        books = check_books({name: self.address(name) for name in self.names}, deadline_s=DEADLINE_S)
+        assert (books.unreachable, books.is_balanced, books.has_equal_digests) == ([], True, True), self.log_tail(
+            self.victim.name
         )
 
     def files(self, name: str, pattern: str) -> set[str]:
@@ -184,7 +138,7 @@ class FailpointCluster:
 
     def check_all(self) -> None:
         """Every acknowledged transfer is on every node, once, and nothing else; the archives are the same and whole."""
-        for name, address in self.addresses.items():
+        for name, address in zip(self.names, self.addresses, strict=True):
             for first in range(0, self.paid, 1000):
                 numbers = range(first, min(first + 1000, self.paid))
                 found = self.client.lookup_transfers(

@@ -1,6 +1,5 @@
 """Lives that end at one step after the other, until there is no step left that none has ended at."""
 
-import signal
 from collections.abc import Callable, Iterator
 
 from raftpay.archive.index.runs import segments_of
@@ -43,11 +42,11 @@ def pay_while_it_runs(cluster: FailpointCluster) -> None:
 def let_it_come_back(cluster: FailpointCluster) -> None:
     """It is away until the others have no log left for it, and then comes back."""
     applied = cluster.applied(cluster.victim.name)
-    cluster.victim.end(signal.SIGKILL)
+    cluster.kill(cluster.victim.name)
     while min(cluster.first_indexes()) <= applied + 1:
         cluster.pay()
     cluster.victim.arm(is_armed=True)
-    cluster.victim.begin()
+    cluster.start_node(cluster.victim.name)
 
 
 def start_until_it_lives(cluster: FailpointCluster, ends_max: int) -> None:
@@ -63,9 +62,8 @@ def start_until_it_lives(cluster: FailpointCluster, ends_max: int) -> None:
 
 
 def begin_again(cluster: FailpointCluster) -> None:
-    code = cluster.victim.end(signal.SIGKILL)
-    assert code == -signal.SIGKILL, f"the victim ended by {code}:\n{cluster.victim.log_end()}"
-    cluster.victim.begin()
+    assert cluster.ended(cluster.victim.name) == "signal SIGKILL", cluster.describe_death(cluster.victim.name)
+    cluster.start_node(cluster.victim.name)
 
 
 def settle(cluster: FailpointCluster) -> None:
@@ -90,7 +88,7 @@ def check_at_the_end(cluster: FailpointCluster) -> None:
         cluster.pay()
     # Each payment fills a segment, and the nodes do not seal at the same pace: nobody pays meanwhile.
     for _ in until("the victim seals what the others do"):
-        sealed = [_sealed(cluster, name) for name in cluster.nodes]
+        sealed = [_sealed(cluster, name) for name in cluster.names]
         if sealed[0] == sealed[1] == sealed[2]:
             break
     settle(cluster)
