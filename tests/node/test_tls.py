@@ -74,7 +74,7 @@ def test_a_cluster_under_tls_pays_while_its_certificates_and_its_ca_are_replaced
         cluster = Cluster(config)
         try:
             await cluster.start()
-            async with AsyncClient(config.client_addresses, certificate=config.certificate) as client:
+            async with AsyncClient(config.client_addresses, certificate=config.certificate, deadline_s=60) as client:
                 await client.create_accounts([Account("a", "EUR"), Account("b", "EUR")])
                 await refuse_who_may_not(config, tls)
                 payer = Payer(client)
