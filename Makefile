@@ -17,12 +17,13 @@ SPREAD = --numprocesses auto --dist worksteal
 # Images of Python often forbid bytecode: each of the hundreds of processes that the tests start would then compile everything.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo drill drill-system dashboard-picture test test-long test-all check bench bench-costs bench-history bench-reads doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
+.PHONY: demo drill drill-system dashboard-picture test test-medium test-long test-all check bench bench-costs bench-history bench-reads doctor doctor-calm soak fuzz fuzz-http sanitize judge spark faults check-deploy museum reference format lock test-versions clean
 
 .venv: .venv/installed .venv/compiled
 
 # Without the hook that compiles, so that `make --jobs` can install more meanwhile.
 .venv/installed: pyproject.toml requirements/run.lock
+	@echo 'Installing the Python packages into .venv, which only the first run has to do.'
 	$(PYTHON) -m venv .venv
 	$(INSTALL) --require-hashes -r requirements/run.lock
 	HATCH_BUILD_NO_HOOKS=true $(INSTALL) --no-deps --no-build-isolation -e .
@@ -30,6 +31,11 @@ export PYTHONDONTWRITEBYTECODE =
 
 .venv/test .venv/dev: .venv/%: .venv/installed requirements/%.lock
 	$(INSTALL) --require-hashes -r requirements/$*.lock
+	touch $@
+
+# Otherwise every worker would compile the same tests and libraries in the first run. That run reports any error.
+.venv/bytecode: .venv/test
+	-$(BIN)/python -m pytest --collect-only --tier fast > /dev/null
 	touch $@
 
 # Without a C compiler this is a warning: the ledger then runs as Python.
@@ -54,13 +60,13 @@ drill-system: .venv
 dashboard-picture: .venv .venv/programs
 	$(BIN)/python -m tests.gateway.browser docs/dashboard.png
 
-test: .venv .venv/test
-	$(BIN)/python -m pytest $(SPREAD) -m 'not long' $(ARGS)
-	@echo '`make test-all` adds the long tests: drills, upgrades from earlier releases, kills at each step on disk, more seeds,'
-	@echo 'and those with a browser, Prometheus, NATS, nginx and an S3 server, which it fetches from conda-forge, Debian and npm.'
+# The tiers are defined in tests/tiers.py.
+test: .venv .venv/test .venv/bytecode
+	$(BIN)/python -m pytest $(SPREAD) --tier fast $(ARGS)
+	@echo 'That was the first of three tiers. CONTRIBUTING.md says when to run `.ci/run` and `make test-all`.'
 
-test-long: .venv .venv/programs
-	$(BIN)/python -m pytest $(SPREAD) -m long --durations=30 $(ARGS)
+test-medium test-long: test-%: .venv .venv/programs
+	$(BIN)/python -m pytest $(SPREAD) --tier $* --durations=20 $(ARGS)
 
 test-all: .venv .venv/programs
 	$(BIN)/python -m pytest $(SPREAD) $(ARGS)

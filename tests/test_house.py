@@ -288,7 +288,7 @@ def test_each_module_says_what_lives_in_it(house: dict[str, Module]) -> None:
     assert nameless == []
 
 
-def test_the_front_door_is_short_and_light() -> None:
+def test_the_front_door_is_short_and_light(processes) -> None:
     heavy = ("pysyncobj", "click", "rich", "pickle", "duckdb", "numpy", "cryptography", "raftpay.ledger.ledger")
     program = f"import raftpay.client, sys; print(sorted(set({heavy!r}) & set(sys.modules)))"
 

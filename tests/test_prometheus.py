@@ -25,7 +25,7 @@ from tests.node.test_health_port import get
 from tests.reference import conditions
 from tests.test_docs import anchors
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("outside_programs")
 
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -191,6 +191,7 @@ def port_of(cluster: LocalCluster, name: str) -> int:
     return int(cluster.config.node(name).metrics.rpartition(":")[2])
 
 
+@pytest.mark.medium
 def test_rules_and_board_name_only_metrics_that_exist_and_prometheus_accepts_the_queries(cluster, query) -> None:
     _, text = get(port_of(cluster, "n1"), "/metrics")
     text += "".join(RequestCounts().lines(reaches_ledger=True))

@@ -11,6 +11,8 @@ import pytest
 import hatch_build
 from raftpay import native
 
+pytestmark = pytest.mark.usefixtures("processes")
+
 ROOT = Path(__file__).resolve().parent.parent
 
 

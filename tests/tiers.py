@@ -1,7 +1,7 @@
-"""A pytest plugin that puts each test into one of three tiers, which `pytest -m TIER` selects.
+"""A pytest plugin that puts each test into one of three tiers, which `pytest --tier NAME` selects.
 
     fast     make test      runs within its own process, without nodes
-    medium   .ci/run        starts processes, nodes or the simulator, or lets Hypothesis search
+    medium   .ci/run        starts processes, nodes or the simulator, or searches with Hypothesis or further seeds
     long     make test-all  needs an outside program, the code of an earlier release, or a drill
 
 The tier follows from the fixtures that a test uses, directly or through other fixtures. A fast test that starts
@@ -13,7 +13,6 @@ test that simply computes for long into a later one.
 
 import re
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -26,6 +25,8 @@ TIER_OF_FIXTURE = {
     "earlier_releases": "long",
     "full_drill": "long",
 }
+# Of a test with the parameter `seed`.
+FAST_SEEDS = (0, 1)
 # The module, class and method by which each costly thing is started, and the fixture that allows it.
 GUARDED = (
     ("subprocess", "Popen", "_execute_child", "processes"),
@@ -33,6 +34,7 @@ GUARDED = (
     ("raftpay.node.node", "Node", "start", "in_process_nodes"),
     ("raftpay.sim.cluster", "SimCluster", "start", "simulator"),
 )
+TIER = pytest.StashKey[str]()
 IS_GUARDED = pytest.StashKey[bool]()
 
 
@@ -53,9 +55,7 @@ def simulator():
 
 @pytest.fixture(scope="session")
 def outside_programs():
-    """For a test that needs a program or package which `make test` does not install."""
-    if not (Path(__file__).parent.parent / ".venv/programs").exists():
-        pytest.fail("This test needs outside programs. Fetch them with `make .venv/programs`.", pytrace=False)
+    """For a test that needs a program or package which `make test` does not install: `make .venv/programs` does."""
 
 
 @pytest.fixture(scope="session")
@@ -68,6 +68,10 @@ def full_drill():
     """For a test that takes real clusters through a whole drill."""
 
 
+def pytest_addoption(parser):
+    parser.addoption("--tier", choices=TIERS, help="run only the tests of this tier (tests/tiers.py)")
+
+
 def pytest_configure(config):
     for tier in TIERS:
         config.addinivalue_line("markers", f"{tier}: run in this tier, whatever the fixtures say (tests/tiers.py)")
@@ -75,7 +79,7 @@ def pytest_configure(config):
 
 def pytest_ignore_collect(collection_path, config):
     """The fast tier does not import a module that has nothing for it: that may need packages which are missing."""
-    if config.option.markexpr != "fast" or not collection_path.match("test_*.py"):
+    if config.option.tier != "fast" or not collection_path.match("test_*.py"):
         return None
     source = collection_path.read_text()
     later = "|".join([*TIERS[1:], *TIER_OF_FIXTURE])
@@ -84,16 +88,23 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_itemcollected(item):
-    marks = [mark.name for mark in item.iter_markers() if mark.name in TIERS]
-    assert len(set(marks)) <= 1, f"{item.nodeid} is marked for several tiers: {marks}"
-    if not marks:
-        tier = tier_by_fixtures(item)
-        item.add_marker(tier)
-        item.stash[IS_GUARDED] = tier == "fast"
+    if marked := next((mark.name for mark in item.iter_markers() if mark.name in TIERS), None):
+        item.stash[TIER] = marked
+    else:
+        item.stash[TIER] = tier_by_fixtures(item)
+        item.stash[IS_GUARDED] = item.stash[TIER] == "fast"
+
+
+def pytest_collection_modifyitems(config, items):
+    if wanted := config.option.tier:
+        config.hook.pytest_deselected(items=[item for item in items if item.stash[TIER] != wanted])
+        items[:] = [item for item in items if item.stash[TIER] == wanted]
 
 
 def tier_by_fixtures(item):
-    least = "medium" if getattr(item.obj, "is_hypothesis_test", False) else "fast"
+    is_search = getattr(item.obj, "is_hypothesis_test", False)
+    is_further_seed = hasattr(item, "callspec") and item.callspec.params.get("seed", 0) not in FAST_SEEDS
+    least = "medium" if is_search or is_further_seed else "fast"
     return max([least, *(TIER_OF_FIXTURE.get(name, least) for name in item.fixturenames)], key=TIERS.index)
 
 

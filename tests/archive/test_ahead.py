@@ -16,6 +16,8 @@ from raftpay.storage.disk import RealDisk
 from tests.archive.histories import run
 from tests.archive.test_segments import opened, sealed, segments
 
+pytestmark = pytest.mark.medium
+
 ROWS = segments(8, *[30] * 8)
 IDS = {id_ for segment in ROWS for id_ in segment.cells.ids[:] + segment.failed if id_}
 

@@ -11,6 +11,8 @@ from raftpay.storage.files import read_whole, write_file
 from tests.archive.histories import PLAIN, run
 from tests.archive.test_history import EagerArchive, SideBySide, check_accounts
 
+pytestmark = pytest.mark.medium
+
 
 def build(archive):
     while archive.by_account.has_work:

@@ -154,6 +154,7 @@ def test_so_it_is_from_real_files_which_compiled_code_reads(tmp_path, monkeypatc
             check_accounts(pair)
 
 
+@pytest.mark.medium
 def test_a_rows_texts_are_read_with_its_numbers_however_few_rows_have_any():
     pair, dice = SideBySide(Random(2)), Random(2)
     pair.maker.is_new = True

@@ -364,6 +364,7 @@ def test_a_start_with_one_run_lost_and_a_later_one_damaged_goes_on(monkeypatch):
     assert [len(one.segments) for one in pair.archive.index.runs] == [2, 1]
 
 
+@pytest.mark.medium
 def test_power_may_fail_at_every_operation_of_a_merge():
     for moment in range(1000):
         pair = SideBySide(Random(3))

@@ -32,7 +32,7 @@ def copy_with_new_fields(folder: Path) -> None:
     shutil.copy(next_release.__file__, folder)
 
 
-def test_a_new_column_is_stored_everywhere_and_changes_nothing_until_it_is_used(tmp_path: Path) -> None:
+def test_a_new_column_is_stored_everywhere_and_changes_nothing_until_it_is_used(processes, tmp_path: Path) -> None:
     copy_with_new_fields(tmp_path)
     stored_today = next_release.old_history(tmp_path / "upgraded")
 

@@ -52,6 +52,7 @@ def query(folder: Path, text: str) -> list[tuple[Any, ...]]:
     return duckdb.connect(":memory:").execute(text.replace("FILE", f"'{folder}/rows.parquet'")).fetchall()
 
 
+@pytest.mark.medium
 def test_duckdb_reads_every_value(tmp_path: Path, columns: Columns) -> None:
     found = list(zip(*query(tmp_path, "SELECT * FROM read_parquet(FILE)"), strict=True))
 

@@ -261,6 +261,7 @@ class WithCatalogs(Archive):
     list_segments = 2
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("kind", [Archive, WithCatalogs])
 def test_no_derived_file_keeps_the_archive_from_opening(kind, tmp_path) -> None:
     rows, ours, theirs = segments(7, 4, 4, 4), tmp_path / "ours", tmp_path / "theirs"

@@ -27,6 +27,8 @@ from raftpay_cli.root import root
 from tests.archive.histories import STORE, HistoryMaker, run
 from tests.ledger.sealed_in_memory import SealedInMemory
 
+pytestmark = pytest.mark.medium
+
 CLUSTER = "pay-1"
 KINDS = {0: "transfer", PENDING: "pending", POST: "post", VOID: "void", REVERSAL: "reversal", EXPIRY: "expiry"}
 

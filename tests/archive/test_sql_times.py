@@ -20,6 +20,8 @@ from raftpay.storage.directory import DataDirectory
 from raftpay.storage.disk import RealDisk
 from tests.archive.histories import STORE, run
 
+pytestmark = pytest.mark.medium
+
 NOON = int(datetime(2020, 1, 31, 12, tzinfo=UTC).timestamp()) * 10**9
 IN_SHANGHAI = "2020-01-31T20:00:00+08:00"
 

@@ -17,7 +17,7 @@ from tests.node.cluster import run_scenario
 from tests.node.test_access import running
 
 
-def test_access_is_given_used_taken_back_and_on_record(tmp_path: Path) -> None:
+def test_access_is_given_used_taken_back_and_on_record(in_process_nodes, tmp_path: Path) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, _, tls):
 

@@ -93,7 +93,9 @@ def test_a_certificate_that_would_outlive_its_ca_says_so(pay: Path, monkeypatch:
     assert "its CA expires then" not in raftpay("cert", "node", "n1").stderr
 
 
-def test_a_machine_is_replaced_as_the_guide_says_after_the_cas_were(pay: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_machine_is_replaced_as_the_guide_says_after_the_cas_were(
+    processes, pay: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(pay)
     for line in ("ca --replace", "node n1 n2 n3", "client operator", "ca --drop-old"):
         assert raftpay("cert", *line.split()).exit_code == ExitCode.OK

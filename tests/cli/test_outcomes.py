@@ -74,7 +74,7 @@ def test_an_answer_lost_on_the_way_is_asked_for_again_by_itself() -> None:
     assert json.loads(done.stdout)["result"] == "exists"
 
 
-def test_after_kill_9_the_id_under_which_to_go_on_is_known() -> None:
+def test_after_kill_9_the_id_under_which_to_go_on_is_known(processes) -> None:
     fates = {1: Fate.HOLD_BEFORE, 2: Fate.ANSWER}
     with ScriptedNode(lambda number: fates.get(number, Fate.UNAVAILABLE)) as node:
         node.ledger.apply(Command(1, [CreateAccounts([Account("bank", "EUR"), Account("alice", "EUR")])]))
@@ -92,7 +92,7 @@ def test_after_kill_9_the_id_under_which_to_go_on_is_known() -> None:
     assert node.created == [told]
 
 
-def test_ctrl_c_while_waiting_says_that_it_may_have_happened_and_how_to_find_out() -> None:
+def test_ctrl_c_while_waiting_says_that_it_may_have_happened_and_how_to_find_out(processes) -> None:
     with ScriptedNode(lambda _: Fate.HOLD_BEFORE) as node:
         options = ["--address", node.address, "transfer", "bank", "alice", "12.34", "EUR", "--id", "invoice-7"]
         command = [sys.executable, "-m", "raftpay_cli", *options]
@@ -109,7 +109,7 @@ def test_ctrl_c_while_waiting_says_that_it_may_have_happened_and_how_to_find_out
     assert "Traceback" not in stderr
 
 
-def test_ctrl_c_does_not_wait_for_a_store_that_does_not_answer() -> None:
+def test_ctrl_c_does_not_wait_for_a_store_that_does_not_answer(processes) -> None:
     command = [sys.executable, "-m", "raftpay_cli", "backup", "list", "--from", "s3://bucket/prefix"]
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"

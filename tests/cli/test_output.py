@@ -231,7 +231,7 @@ def test_what_has_changed_something_ends_with_0_though_the_disk_is_full(full: in
         raftpay("down", stdout=subprocess.DEVNULL)
 
 
-def test_nobody_is_given_access_whose_token_cannot_be_written(full: int) -> None:
+def test_nobody_is_given_access_whose_token_cannot_be_written(processes, full: int) -> None:
     done = raftpay("--address", "127.0.0.1:1", "access", "add", "shop", "--role", "payer", stdout=full)
 
     assert done.returncode == ExitCode.USAGE
@@ -290,7 +290,7 @@ def test_a_question_whose_answer_is_lost_ends_with_its_own_code(cluster: LocalCl
     assert raftpay("--address", "127.0.0.1:1", "status", stdout=full).returncode == ExitCode.NODE_FAILED
 
 
-def test_ctrl_c_between_the_answer_and_its_output_ends_with_0() -> None:
+def test_ctrl_c_between_the_answer_and_its_output_ends_with_0(processes) -> None:
     # The transfer is made; then the command asks how it stands in the books, and gets no answer.
     with ScriptedNode(lambda number: Fate.ANSWER if number == 1 else Fate.SILENCE) as node:
         node.ledger.apply(Command(1, [CreateAccounts([Account("bank", "EUR"), Account("alice", "EUR")])]))
@@ -309,7 +309,7 @@ def test_ctrl_c_between_the_answer_and_its_output_ends_with_0() -> None:
     assert "may have happened" not in stderr
 
 
-def test_a_full_pipe_is_waited_for_though_somebody_made_it_non_blocking() -> None:
+def test_a_full_pipe_is_waited_for_though_somebody_made_it_non_blocking(processes) -> None:
     reader, writer = os.pipe()
     os.set_blocking(writer, False)
     filled = 0
@@ -327,7 +327,7 @@ def test_a_full_pipe_is_waited_for_though_somebody_made_it_non_blocking() -> Non
 
 
 @pytest.mark.parametrize("width", [20, 50, 80])
-def test_no_number_of_a_table_is_cut_off_however_narrow_the_terminal(width: int) -> None:
+def test_no_number_of_a_table_is_cut_off_however_narrow_the_terminal(processes, width: int) -> None:
     amounts = ["9223372036854775807", "-92233720368547758.07", "1,234,567"]
     program = (
         "from raftpay_cli.output import emit, facts, table\n"
@@ -349,7 +349,7 @@ def test_no_number_of_a_table_is_cut_off_however_narrow_the_terminal(width: int)
     assert [shown.decode().count(amount) for amount in amounts] == [1, 2, 1]
 
 
-def test_no_file_gets_the_number_of_a_closed_stream() -> None:
+def test_no_file_gets_the_number_of_a_closed_stream(processes) -> None:
     # Else whoever prints would write into it: a socket, or the journal.
     program = "import sys, raftpay_cli.streams as s; s.secure(); sys.exit(open('journal', 'w').fileno() < 3)"
 

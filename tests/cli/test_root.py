@@ -99,7 +99,7 @@ def test_every_command_explains_itself_and_takes_the_global_options(words: tuple
     assert all(option in shown.stdout for option in ("--config", "--address", "--deadline", "--json"))
 
 
-def test_help_loads_no_command_and_no_table_library() -> None:
+def test_help_loads_no_command_and_no_table_library(processes) -> None:
     program = (
         "import sys, click.testing; from raftpay_cli.root import root;"
         "click.testing.CliRunner().invoke(root, ['--help']);"
@@ -111,7 +111,7 @@ def test_help_loads_no_command_and_no_table_library() -> None:
     assert loaded.stdout.strip() == "[]"
 
 
-def test_commands_that_only_talk_to_nodes_need_no_server() -> None:
+def test_commands_that_only_talk_to_nodes_need_no_server(processes) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     of_server = [re.match(r"\w+", line)[0] for line in project["optional-dependencies"]["server"]]
     program = (
@@ -244,7 +244,7 @@ def test_global_options_stand_before_or_after_the_command(words: list[str], empt
     assert [(node["name"], node["is_up"]) for node in value["nodes"]] == [("n1", False), ("n2", False), ("n3", False)]
 
 
-def test_what_is_piped_has_no_colours(empty_directory: Path) -> None:
+def test_what_is_piped_has_no_colours(processes, empty_directory: Path) -> None:
     (empty_directory / "cluster.toml").write_text(GOOD_TOML.replace(":72", ":1"))
 
     piped = subprocess.run([sys.executable, "-m", "raftpay_cli", "status"], capture_output=True, text=True, check=False)
@@ -254,7 +254,7 @@ def test_what_is_piped_has_no_colours(empty_directory: Path) -> None:
     assert "\x1b" not in piped.stdout + piped.stderr
 
 
-def test_a_reader_that_goes_away_is_no_error(empty_directory: Path) -> None:
+def test_a_reader_that_goes_away_is_no_error(processes, empty_directory: Path) -> None:
     (empty_directory / "cluster.toml").write_text(GOOD_TOML.replace(":72", ":1"))
     program = f"{sys.executable} -m raftpay_cli status | true; exit ${{PIPESTATUS[0]}}"
 

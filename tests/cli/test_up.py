@@ -17,6 +17,8 @@ from raftpay.local.cluster import NEW_NAME, LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.conftest import QUICK
 
+pytestmark = pytest.mark.usefixtures("processes")
+
 END_S = 30.0
 
 

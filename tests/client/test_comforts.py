@@ -147,7 +147,9 @@ def test_an_account_is_opened(raftpay_client):
 @pytest.mark.parametrize(
     ("before", "told"), [("", "2 passed"), ("sys.modules['pysyncobj'] = None", "only the client is installed")]
 )
-def test_an_application_gets_a_cluster_or_is_told_what_to_install(before: str, told: str, tmp_path: Path) -> None:
+def test_an_application_gets_a_cluster_or_is_told_what_to_install(
+    processes, before: str, told: str, tmp_path: Path
+) -> None:
     project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
     (tmp_path / "test_shop.py").write_text(APPLICATION_TESTS + before)
     options = ["-p", project["entry-points"]["pytest11"]["raftpay"], "-W", "error", "--basetemp", "temp"]

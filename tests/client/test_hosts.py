@@ -89,7 +89,7 @@ def in_a_child(work: Callable[[], object]) -> object:
         child.close()
 
 
-def test_a_child_knows_the_ledger_and_the_open_attempts_of_its_parent() -> None:
+def test_a_child_knows_the_ledger_and_the_open_attempts_of_its_parent(processes) -> None:
     with background() as peer, ThreadPoolExecutor(1) as pool, Client([peer.node.address]) as client:
         peer.node.epoch = EpochInfo(lineage=5)
         peer.node.usual = stay_silent
@@ -104,7 +104,7 @@ def test_a_child_knows_the_ledger_and_the_open_attempts_of_its_parent() -> None:
         assert peer.node.greetings[-2:] == [5, 5]
 
 
-def test_a_child_makes_ids_though_a_thread_of_its_parent_was_making_one() -> None:
+def test_a_child_makes_ids_though_a_thread_of_its_parent_was_making_one(processes) -> None:
     with ThreadPoolExecutor(1) as pool:
         lock = ids._SOURCE._lock
         pool.submit(lock.acquire).result()
@@ -114,7 +114,7 @@ def test_a_child_makes_ids_though_a_thread_of_its_parent_was_making_one() -> Non
             pool.submit(lock.release).result()
 
 
-def test_a_fork_waits_until_the_thread_is_between_two_callbacks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fork_waits_until_the_thread_is_between_two_callbacks(processes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "FORK_TIMEOUT_S", LIMIT_S)
     with background() as peer, Client([peer.node.address]) as client:
         client.create_transfer(transfer("t1"))
@@ -175,7 +175,7 @@ def test_the_blocking_client_works_inside_a_running_loop() -> None:
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # a loop that was closed cannot close its connections
-def test_an_async_client_moves_on_to_the_next_loop_and_into_a_child() -> None:
+def test_an_async_client_moves_on_to_the_next_loop_and_into_a_child(processes) -> None:
     async def pay_before_and_after_a_fork() -> None:
         await client.create_transfer(transfer("t2"))
         assert in_a_child(lambda: asyncio.run(client.create_transfer(transfer("t3")))).is_ok

@@ -11,6 +11,8 @@ from raftpay.operations import EpochInfo
 from tests.client.peer import Action, Arrival, Peer, answer, hang_up_before, peers, refuse, send_garbage, stay_silent
 from tests.client.test_questions import STATUS
 
+pytestmark = pytest.mark.medium
+
 CREATED = CreateTransferResult.CREATED
 
 

@@ -143,7 +143,7 @@ def test_the_thread_starts_with_the_first_call_and_ends_with_the_client() -> Non
     assert between[0].daemon
 
 
-def test_a_program_that_closes_nothing_ends_in_good_order() -> None:
+def test_a_program_that_closes_nothing_ends_in_good_order(processes) -> None:
     """What ends a process from its background thread looks like a payment that failed."""
     program = """
 import atexit, sys, threading

@@ -9,8 +9,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from raftpay.drills.folder import PAGE_NAME
 from raftpay.drills.history import JSON_NAME
 from raftpay.drills.strikes import ISOLATED_KINDS, KINDS
@@ -19,8 +17,7 @@ from raftpay_cli.exits import ExitCode
 COMMAND = [sys.executable, "-m", "raftpay_cli", "drill", "faults", "--minutes", "0"]
 
 
-@pytest.mark.long
-def test_nothing_acknowledged_is_lost_or_doubled(tmp_path: Path) -> None:
+def test_nothing_acknowledged_is_lost_or_doubled(full_drill, tmp_path: Path) -> None:
     ended = subprocess.run(
         [*COMMAND, "--json", "--out", str(tmp_path)], capture_output=True, text=True, timeout=240, check=False
     )
@@ -34,7 +31,7 @@ def test_nothing_acknowledged_is_lost_or_doubled(tmp_path: Path) -> None:
     assert "PASSED" in (folder / PAGE_NAME).read_text()
 
 
-def test_faults_that_need_root_say_so_and_nothing_is_started(tmp_path: Path) -> None:
+def test_faults_that_need_root_say_so_and_nothing_is_started(processes, tmp_path: Path) -> None:
     # Root of this machine, but not in a namespace of users.
     command = [*(["unshare", "--user"] if os.geteuid() == 0 else []), *COMMAND, "--kinds", "kill,full"]
 

@@ -37,8 +37,7 @@ HEALED = Case(
 )
 
 
-@pytest.mark.long
-def test_a_leader_on_slow_links_is_diagnosed_and_replaced_and_no_payment_is_lost(tmp_path: Path) -> None:
+def test_a_leader_on_slow_links_is_diagnosed_and_replaced_and_no_payment_is_lost(full_drill, tmp_path: Path) -> None:
     command = [sys.executable, "-m", "raftpay_cli", "drill", "gray", "--kinds", "link", "--on", "leader"]
 
     command += ["--calm", "8", "--seconds", "0", "--json", "--out", str(tmp_path)]

@@ -27,6 +27,8 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.conftest import QUICK
 
+pytestmark = pytest.mark.usefixtures("processes")
+
 
 def drill(*words: str, expected: ExitCode = ExitCode.OK) -> dict[str, Any]:
     done = CliRunner().invoke(root, ["drill", *words, "--json"])
@@ -61,8 +63,7 @@ def test_a_lost_machine_is_replaced_and_nothing_is_lost(tmp_path: Path) -> None:
     assert 0 < recovery["first_payment_s"] < recovery["redundant_s"]
 
 
-@pytest.mark.long
-def test_a_whole_zone_is_lost_and_no_payment(tmp_path: Path) -> None:
+def test_a_whole_zone_is_lost_and_no_payment(full_drill, tmp_path: Path) -> None:
     report = drill("site", "--payments", "300", "--out", str(tmp_path), "--operator", "ann")
 
     assert (report["is_good"], report["lost"]["count"], report["nodes"], report["operator"]) == (True, 0, 5, "ann")
@@ -71,8 +72,7 @@ def test_a_whole_zone_is_lost_and_no_payment(tmp_path: Path) -> None:
     assert 0 < report["recovery"]["first_payment_s"] < report["recovery"]["redundant_s"]
 
 
-@pytest.mark.long
-def test_a_standby_takes_over_and_nothing_is_lost(tmp_path: Path) -> None:
+def test_a_standby_takes_over_and_nothing_is_lost(full_drill, tmp_path: Path) -> None:
     report = drill("switch", "--payments", "500", "--out", str(tmp_path))
 
     assert (report["is_good"], report["lost"]["count"]) == (True, 0)
@@ -181,8 +181,7 @@ def test_a_cluster_in_use_that_is_not_well_is_left_alone(live: LocalCluster) -> 
     assert f"{victim} is not well" in done.stderr
 
 
-@pytest.mark.long
-def test_the_leader_of_raftpay_up_is_lost_and_replaced(tmp_path: Path) -> None:
+def test_the_leader_of_raftpay_up_is_lost_and_replaced(full_drill, tmp_path: Path) -> None:
     data = ["--data", str(tmp_path / "data")]
     subprocess.run([sys.executable, "-m", "raftpay_cli", "up", "--detach", *data], check=True, capture_output=True)
     try:
@@ -195,8 +194,7 @@ def test_the_leader_of_raftpay_up_is_lost_and_replaced(tmp_path: Path) -> None:
     assert (report["is_good"], report["is_live"], report["lost"]["count"]) == (True, True, 0)
 
 
-@pytest.mark.long
-def test_the_standby_of_a_cluster_in_use_takes_over(tmp_path: Path) -> None:
+def test_the_standby_of_a_cluster_in_use_takes_over(full_drill, tmp_path: Path) -> None:
     with _followed(tmp_path, Course("switch", "", step=100)) as (first, standby, payers):
         words = ["drill", "switch", "--live", "--config", str(standby.config_path), "--first", str(standby.config_path)]
         wrong_first = CliRunner().invoke(root, words)

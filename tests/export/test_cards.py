@@ -18,7 +18,7 @@ from tests.archive.histories import STORE, run
 from tests.export.ledgers import balances_of, by_duckdb, from_guide
 from tests.ledger.test_sums import DAY, Pair
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("outside_programs")
 
 HOLDS = ["done", "expired", "open", "plain", "voided"]
 JANUARY = date(2026, 1, 31)

@@ -51,7 +51,7 @@ from tests.export.ledgers import (
     table,
 )
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("outside_programs")
 
 
 def exported(path, folder, *until, leader=None):

@@ -3,13 +3,10 @@
 import subprocess
 import sys
 
-import pytest
-
 from tests.failpoints.cluster import ROOT
 
 
-@pytest.mark.long
-def test_no_node_starts_with_part_of_the_books_wherever_a_recovery_is_killed() -> None:
+def test_no_node_starts_with_part_of_the_books_wherever_a_recovery_is_killed(full_drill) -> None:
     command = [sys.executable, "-m", "tests.failpoints.recoveries", "--every", "50"]
 
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)

@@ -8,8 +8,6 @@ from operator import attrgetter
 from pathlib import Path
 from types import ModuleType
 
-import pytest
-
 from tests.failpoints.cluster import FailpointCluster
 from tests.failpoints.rounds import check_at_the_end, rounds
 from tests.failpoints.steps import ACTS
@@ -46,8 +44,7 @@ def is_in(module: ModuleType, name: str) -> bool:
     return True
 
 
-@pytest.mark.long
-def test_a_node_killed_at_each_step_loses_nothing_and_starts_clean(tmp_path: Path) -> None:
+def test_a_node_killed_at_each_step_loses_nothing_and_starts_clean(full_drill, tmp_path: Path) -> None:
     expected = {(act, what) for act, known in KNOWN.items() for what in known.split()}
     with FailpointCluster(tmp_path) as cluster:
         # Whether a step comes in one pass depends on timing.

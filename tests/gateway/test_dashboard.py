@@ -21,7 +21,7 @@ from tests.gateway.card_business import fill
 from tests.gateway.web import in_thread
 from tests.test_planted_faults import with_money_from_nowhere
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("outside_programs")
 
 
 HOSTILE = '<img src=x onerror="throw 1"><script>throw 2</script>'
@@ -291,6 +291,7 @@ def test_the_tree_of_balances_stays_at_one_instant(business, page, downloads):
     assert any(line.startswith("customers:,EUR,3,1976.10,") for line in saved(page, downloads, "Groups*.csv"))
 
 
+@pytest.mark.medium
 def test_a_statement_has_a_range_and_a_download(business, page, downloads):
     page.get(business.url)
     ledger(page, account="customers:de:ann")

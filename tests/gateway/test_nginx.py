@@ -19,7 +19,7 @@ from raftpay.operations import Role
 from tests.gateway.test_processes import is_refused, wait_for
 from tests.gateway.web import Http, certify, in_process
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("outside_programs")
 SHIPPED = Path(__file__).parents[2] / "deploy/nginx.conf"
 
 
@@ -48,6 +48,7 @@ def proxy(tmp_path):
             nginx.kill()
 
 
+@pytest.mark.medium
 def test_the_errors_of_nginx_itself_say_how_to_retry(proxy):
     web, _ = proxy
 

@@ -14,7 +14,7 @@ from raftpay.gateway.limits import Limits
 from raftpay.operations import Role
 from tests.gateway.web import in_thread
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("outside_programs")
 
 EXAMPLES = int(os.environ.get("RAFTPAY_HTTP_EXAMPLES", "0"))
 CALLERS = {role.value: (role, {}) for role in Role} | {"limited": (Role.PAYER, {"accounts": "0"})}

@@ -43,7 +43,7 @@ def is_refused(web):
 
 
 @pytest.mark.parametrize(("ending", "code"), [(signal.SIGTERM, 0), (signal.SIGKILL, -signal.SIGKILL)])
-def test_a_dead_worker_is_replaced_and_none_outlives_the_command(ending, code):
+def test_a_dead_worker_is_replaced_and_none_outlives_the_command(processes, ending, code):
     port, no_node = free_ports(2)
     web = Http(f"http://127.0.0.1:{port}")
     with in_process(port, "--workers", 2, "--address", f"127.0.0.1:{no_node}") as process:
@@ -61,7 +61,7 @@ def test_a_dead_worker_is_replaced_and_none_outlives_the_command(ending, code):
 
 
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_sighup_loads_a_new_certificate_and_keeps_the_old_one_if_it_is_unusable(tmp_path, workers):
+def test_sighup_loads_a_new_certificate_and_keeps_the_old_one_if_it_is_unusable(processes, tmp_path, workers):
     (port, no_node), log = free_ports(2), tmp_path / "log"
     options = ["--address", f"127.0.0.1:{no_node}", "--tls-cert", tmp_path / "crt", "--tls-key", tmp_path / "key"]
     web = Http(f"https://127.0.0.1:{port}", context=certify(tmp_path))

@@ -12,6 +12,8 @@ from raftpay.health.findings import Cause
 from raftpay.health.model import shipped
 from tests.health.story import START_S, Story
 
+pytestmark = pytest.mark.medium
+
 
 def run_of(story, *events):
     return Run((3, 100, 1), {node.name: node.samples for node in story.nodes}, list(events))

@@ -135,6 +135,7 @@ def test_a_difference_in_a_folded_block_stays_visible(one: Transfer, other: Tran
     assert first.state_digest() != second.state_digest()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("column", ["debits_posted", "credits_pending", "limits", "guards"])
 def test_a_balance_that_changed_by_itself_shows_in_the_sample_whose_turn_it_is(column: str) -> None:
     right, wrong = Ledger(), Ledger()

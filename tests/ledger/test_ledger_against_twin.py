@@ -152,6 +152,7 @@ def counts_of_run(seed: int) -> Counter[str]:
     return pair.counts
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize("seed", FRESH_SEEDS or SEEDS[-1:])
 def test_a_run_of_commands_is_answered_as_the_twin_answers_it(seed: int) -> None:
     assert counts_of_run(seed)["transfer created"] > 0

@@ -43,7 +43,9 @@ def pids(cluster: LocalCluster) -> list[int]:
     return [pid for name in cluster.names if (pid := cluster.pid(name)) is not None]
 
 
-def test_a_cluster_stops_in_good_order_though_a_node_is_paused_and_starts_again_as_the_same(tmp_path: Path) -> None:
+def test_a_cluster_stops_in_good_order_though_a_node_is_paused_and_starts_again_as_the_same(
+    processes, tmp_path: Path
+) -> None:
     with LocalCluster(tmp_path, settings=QUICK) as cluster:
         leader = cluster.wait_ready(timeout_s=READY_S)
         first_id = cluster.config.cluster_id
@@ -165,7 +167,7 @@ def test_a_directory_has_one_owner_at_a_time(cluster: LocalCluster) -> None:
         LocalCluster(cluster.directory).open()
 
 
-def test_the_nodes_die_with_an_owner_that_is_killed_even_when_paused(tmp_path: Path) -> None:
+def test_the_nodes_die_with_an_owner_that_is_killed_even_when_paused(processes, tmp_path: Path) -> None:
     # n1 is paused as soon as it exists, long before its interpreter is up; n2 while it serves.
     program = f"""
 import sys
@@ -203,7 +205,7 @@ sys.stdin.read()
     successor.stop()
 
 
-def test_a_port_in_use_is_said_by_the_node_that_wanted_it(tmp_path: Path) -> None:
+def test_a_port_in_use_is_said_by_the_node_that_wanted_it(processes, tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, settings=QUICK)
     cluster.open()
     address = cluster.address("n2")

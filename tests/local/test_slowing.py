@@ -53,7 +53,7 @@ def wait_quick(cluster: LocalCluster, client: Client, most_s: float) -> None:
     ids=["disk", "link", "loss"],
 )
 def test_payments_are_slow_while_all_nodes_are_sick_and_no_node_restarts(
-    cluster: LocalCluster, client: Client, sickness: Sickness, least_s: float
+    processes, cluster: LocalCluster, client: Client, sickness: Sickness, least_s: float
 ) -> None:
     pids = [cluster.pid(name) for name in cluster.names]
 
@@ -79,6 +79,7 @@ def is_starved(cluster: LocalCluster, name: str) -> bool:
 
 
 def test_a_starved_node_is_starved_again_after_a_restart_and_cured_when_its_owner_is_gone(
+    processes,
     cluster: LocalCluster,
 ) -> None:
     cluster.slow("n3", Sickness(cpu_percent=5))
@@ -105,7 +106,7 @@ def test_both_ends_of_a_sick_link_delay_what_they_send_and_nobody_else_does() ->
 @pytest.mark.parametrize(
     "wrong", [{"cpu_percent": 0}, {"disk_ms": -1}, {"link_ms": float("nan")}, {"peers": ("n9",)}, {"peers": ("n1",)}]
 )
-def test_a_sickness_that_cannot_be_is_refused(cluster: LocalCluster, wrong: dict) -> None:
+def test_a_sickness_that_cannot_be_is_refused(processes, cluster: LocalCluster, wrong: dict) -> None:
     with pytest.raises(ConfigError, match=r"expected \d+ to \d+|has no link to"):
         cluster.slow("n1", Sickness(**wrong))
 

@@ -15,6 +15,7 @@ from tests.raft.lab import Lab
 from tests.storage.twin import TINY
 
 
+@pytest.mark.medium
 def test_d4_d7_the_engine_writes_no_dump_and_forks_no_process(lab: Lab, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.fork", lambda: pytest.fail("forked"))
     lab.elect("n1")

@@ -36,6 +36,8 @@ from raftpay.wire.tls import call_any_node
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_tls import make_config
 
+pytestmark = pytest.mark.usefixtures("in_process_nodes")
+
 
 @asynccontextmanager
 async def running(folder: Path) -> AsyncIterator[tuple[Cluster, AsyncClient, Path]]:

@@ -21,6 +21,8 @@ from tests.node.cluster import run_scenario, until
 from tests.node.test_access import running
 from tests.node.test_limited import TILL, with_shop
 
+pytestmark = pytest.mark.usefixtures("in_process_nodes")
+
 F = TransferFlag
 
 

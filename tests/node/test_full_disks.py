@@ -10,7 +10,7 @@ from tests.node.cluster import run_scenario, until
 from tests.node.test_access import running
 
 
-def test_writes_are_refused_but_access_can_be_revoked(tmp_path, monkeypatch) -> None:
+def test_writes_are_refused_but_access_can_be_revoked(in_process_nodes, tmp_path, monkeypatch) -> None:
     async def scenario() -> None:
         async with running(tmp_path) as (cluster, admin, _):
             await admin.add_access("shop", Role.PAYER)

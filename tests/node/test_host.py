@@ -22,6 +22,8 @@ from raftpay.ops.probe import silence_of, wait_for
 from raftpay_cli.root import root
 from tests.node.cluster import cluster_text
 
+pytestmark = pytest.mark.usefixtures("processes")
+
 
 @pytest.fixture
 def config(tmp_path: Path) -> ClusterConfig:

@@ -36,6 +36,8 @@ from raftpay.service.requests import build_command, check_act
 from tests.node.cluster import Cluster, run_scenario, until
 from tests.node.test_access import level, running
 
+pytestmark = pytest.mark.usefixtures("in_process_nodes")
+
 F, R = TransferFlag, CreateTransferResult
 TILL = "shop:till"
 NOT_THEIRS = "somebody else placed the hold"

@@ -39,7 +39,7 @@ def ending(flags=F.POST_PENDING):
     return Transfer(new_id(), "", "", None, flags=flags, target_id=INCOMING.id)
 
 
-def test_rights_can_be_withheld_one_by_one(tmp_path):
+def test_rights_can_be_withheld_one_by_one(in_process_nodes, tmp_path):
     async def scenario():
         async with with_shop(tmp_path) as ledger:
             admin = ledger.admin
@@ -70,7 +70,7 @@ def test_rights_can_be_withheld_one_by_one(tmp_path):
 
 
 @pytest.mark.parametrize("grant", [{"accounts": "shop:"}, {"extra": ["force"]}])
-def test_back_dating_can_be_withheld_from_any_payer(tmp_path, grant):
+def test_back_dating_can_be_withheld_from_any_payer(in_process_nodes, tmp_path, grant):
     dated = replace(ending(), value_date=date(2001, 1, 31))
     old = AccountFlag.IMPORTED | AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 
@@ -97,7 +97,7 @@ def test_back_dating_can_be_withheld_from_any_payer(tmp_path, grant):
     run_scenario(scenario)
 
 
-def test_back_dating_is_not_withheld_while_a_leader_could_ignore_that(tmp_path, monkeypatch):
+def test_back_dating_is_not_withheld_while_a_leader_could_ignore_that(in_process_nodes, tmp_path, monkeypatch):
     monkeypatch.setenv("RAFTPAY_HOLD_UPGRADE", "0.4.0")
 
     async def scenario():
@@ -108,7 +108,7 @@ def test_back_dating_is_not_withheld_while_a_leader_could_ignore_that(tmp_path, 
     run_scenario(scenario)
 
 
-def test_nothing_new_is_granted_or_sent_while_a_node_could_not_apply_it(tmp_path, monkeypatch):
+def test_nothing_new_is_granted_or_sent_while_a_node_could_not_apply_it(in_process_nodes, tmp_path, monkeypatch):
     async def scenario():
         monkeypatch.setattr("raftpay.node.node.COMMAND_VERSION", 4)
         async with with_shop(tmp_path) as ledger:
@@ -144,7 +144,7 @@ def test_an_upgrade_neither_gives_nor_takes_the_right_to_capture(versions, resul
     assert answer.results == [result]
 
 
-def test_neither_cursors_nor_failing_reversals_tell_of_other_accounts(tmp_path):
+def test_neither_cursors_nor_failing_reversals_tell_of_other_accounts(in_process_nodes, tmp_path):
     async def scenario():
         async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
             admin, ann = ledger.admin, {"customer": "ann"}
@@ -174,7 +174,7 @@ def test_neither_cursors_nor_failing_reversals_tell_of_other_accounts(tmp_path):
     run_scenario(scenario)
 
 
-def test_only_a_token_that_was_granted_it_may_force(tmp_path):
+def test_only_a_token_that_was_granted_it_may_force(in_process_nodes, tmp_path):
     async def scenario():
         async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
             admin = ledger.admin
@@ -204,7 +204,7 @@ def test_only_a_token_that_was_granted_it_may_force(tmp_path):
     run_scenario(scenario)
 
 
-def test_a_limited_token_lists_and_adjusts_only_what_is_its_own(tmp_path):
+def test_a_limited_token_lists_and_adjusts_only_what_is_its_own(in_process_nodes, tmp_path):
     async def scenario():
         async with with_shop(tmp_path) as ledger, await ledger.limited("shop") as shop:
             assert await shop.create_transfer(hold("own"))
@@ -228,7 +228,7 @@ def test_a_limited_token_lists_and_adjusts_only_what_is_its_own(tmp_path):
     run_scenario(scenario)
 
 
-def test_an_echo_shows_a_limited_token_no_account_that_it_cannot_look_up(tmp_path, monkeypatch):
+def test_an_echo_shows_a_limited_token_no_account_that_it_cannot_look_up(in_process_nodes, tmp_path, monkeypatch):
     monkeypatch.setattr("tests.node.test_limited.AsyncClient", EchoClient)
     register, own = (
         Account(FILES, NO_CURRENCY),

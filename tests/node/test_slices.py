@@ -32,6 +32,8 @@ from raftpay.replica.machine import COMMAND_VERSION, Machine
 from raftpay.storage.files import finish
 from raftpay.storage.sim_disk import SimDisk, SimFile
 
+pytestmark = pytest.mark.medium
+
 TRANSFERS: Final = 16_000
 PER_SEGMENT: Final = 100
 

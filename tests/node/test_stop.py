@@ -21,6 +21,8 @@ from raftpay.ops.found import found
 from raftpay.ops.probe import probe
 from tests.node.cluster import Cluster, cluster_text, run_scenario, until
 
+pytestmark = pytest.mark.usefixtures("processes")
+
 RunCluster = Callable[..., AbstractAsyncContextManager[Cluster]]
 MakeConfig = Callable[..., ClusterConfig]
 # A slow machine loses no leader, and a handover takes as long as it takes.

@@ -64,7 +64,7 @@ async def refuse_who_may_not(config: ClusterConfig, tls: Path) -> None:
 
 
 def test_a_cluster_under_tls_pays_while_its_certificates_and_its_ca_are_replaced(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
+    in_process_nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = make_config(tmp_path)
     assert config.tls is not None

@@ -24,6 +24,8 @@ from tests.cli.test_status import status
 from tests.node.cluster import cluster_text
 from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, PAYMENTS, SIZES, node
 
+pytestmark = pytest.mark.medium
+
 
 def ids(path: Path, history: KnownHistory) -> list[str]:
     answer = ask(path, history.manifests, "SELECT id FROM transfers WHERE id != '' ORDER BY row", history.recent)

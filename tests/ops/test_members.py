@@ -55,7 +55,7 @@ async def answer(path: Path, *words: str) -> Any:
     return json.loads(done.stdout)
 
 
-def test_commands_find_the_members_in_force_through_an_old_file(tmp_path: Path) -> None:
+def test_commands_find_the_members_in_force_through_an_old_file(in_process_nodes, tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
     path.write_text(cluster_text(free_ports(6), STEADY + SMALL))
 
@@ -90,7 +90,7 @@ def test_commands_find_the_members_in_force_through_an_old_file(tmp_path: Path) 
     run_scenario(scenario)
 
 
-def test_a_cluster_of_another_name_behind_the_same_ports_is_not_paid_through(tmp_path: Path) -> None:
+def test_a_cluster_of_another_name_behind_the_same_ports_is_not_paid_through(in_process_nodes, tmp_path: Path) -> None:
     path, other = tmp_path / "cluster.toml", tmp_path / "other.toml"
     path.write_text(cluster_text(free_ports(6), SMALL))
     other.write_text(path.read_text().replace('id = "test"', 'id = "production"'))

@@ -10,7 +10,7 @@ from raftpay.ops.probe import unreadiness_of, wait_for
 from tests.node.cluster import STEADY, Cluster, cluster_text, run_scenario
 
 
-def test_no_node_is_ready_while_the_leader_takes_no_payments(tmp_path: Path) -> None:
+def test_no_node_is_ready_while_the_leader_takes_no_payments(in_process_nodes, tmp_path: Path) -> None:
     async def scenario() -> None:
         cluster = Cluster(parse(cluster_text(free_ports(6), STEADY), tmp_path / "cluster.toml"))
         try:

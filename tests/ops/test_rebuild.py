@@ -93,7 +93,7 @@ def test_the_advice_starts_the_node_under_whoever_runs_the_others(cluster_file: 
     assert f"raftpay local start n1 --data {cluster_file.parent}" in advice()
 
 
-def test_a_mount_point_keeps_the_old_data_inside_and_takes_a_node_again(cluster_file: Path) -> None:
+def test_a_mount_point_keeps_the_old_data_inside_and_takes_a_node_again(processes, cluster_file: Path) -> None:
     config = load(cluster_file)
     data = config.node("n1").data
     DataDirectory.open(data, cluster_id=config.cluster_id, node_name="n1").close()

@@ -49,7 +49,9 @@ def start(node: ScriptedNode, path: Path, *options: str, stderr: int = subproces
     )
 
 
-def test_all_paid_is_exit_code_0_and_json_on_stdout(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_paid_is_exit_code_0_and_json_on_stdout(
+    processes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = payments(tmp_path)
     with opened(ScriptedNode()) as node:
         code = run(["--address", node.address, "pay", str(path), "--json"])
@@ -69,7 +71,9 @@ def test_all_paid_is_exit_code_0_and_json_on_stdout(tmp_path: Path, capsys: pyte
     assert printed.err == ""
 
 
-def test_rejected_lines_are_exit_code_1_and_are_reported(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_rejected_lines_are_exit_code_1_and_are_reported(
+    processes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = payments(tmp_path, "x1,alice,nobody,1.00,EUR", "x2,alice,bob,1.234,EUR", "x3,poor,bob,5.00,EUR")
     with opened(ScriptedNode()) as node:
         code = run(["--address", node.address, "pay", str(path), "--skip-malformed", "--batch", "10"])
@@ -90,7 +94,7 @@ def test_rejected_lines_are_exit_code_1_and_are_reported(tmp_path: Path, capsys:
     assert not (tmp_path / "payments.rejected.csv.partial").exists()
 
 
-def test_the_reason_of_a_refusal_survives_later_runs(tmp_path: Path) -> None:
+def test_the_reason_of_a_refusal_survives_later_runs(processes, tmp_path: Path) -> None:
     path = payments(tmp_path, "x3,poor,bob,5.00,EUR")
     with opened(ScriptedNode()) as node:
         command = ["--address", node.address, "pay", str(path)]
@@ -101,7 +105,9 @@ def test_the_reason_of_a_refusal_survives_later_runs(tmp_path: Path) -> None:
     assert [row[:3] for row in rows[1:]] == [["42", "x3", "exceeds_credits"]]
 
 
-def test_a_report_of_lines_that_are_mended_goes_away(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_report_of_lines_that_are_mended_goes_away(
+    processes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = payments(tmp_path, "x1,alice,bob,1.234,EUR")
     with opened(ScriptedNode()) as node:
         command = ["--address", node.address, "pay", str(path)]
@@ -186,7 +192,9 @@ def test_a_check_needs_no_cluster_and_lists_what_is_malformed(
     assert [row[0] for row in report(tmp_path / "r.csv")] == ["line", "42"]
 
 
-def test_accounts_are_loaded_by_their_own_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_accounts_are_loaded_by_their_own_command(
+    processes, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = tmp_path / "accounts.csv"
     path.write_text("id,currency,overdraft_limit,flags\nc1,JPY,500,debits_must_not_exceed_credits\nc2,EUR,,\n")
     with ScriptedNode() as node:
@@ -206,7 +214,7 @@ def test_a_sample_is_made_and_can_be_checked(tmp_path: Path, capsys: pytest.Capt
     assert (made, checked) == (0, 0)
 
 
-def test_ctrl_c_stops_in_good_order_and_the_same_command_resumes(tmp_path: Path) -> None:
+def test_ctrl_c_stops_in_good_order_and_the_same_command_resumes(processes, tmp_path: Path) -> None:
     path = payments(tmp_path)
     with opened(ScriptedNode(lambda number: Fate.HOLD_BEFORE if number > 2 else Fate.ANSWER)) as node:
         process = start(node, path)
@@ -234,7 +242,7 @@ def test_ctrl_c_stops_in_good_order_and_the_same_command_resumes(tmp_path: Path)
         node.wait(lambda: node.connections == 0, "no worker is left")
 
 
-def test_workers_leave_when_their_parent_is_killed_and_a_second_run_pays_the_rest(tmp_path: Path) -> None:
+def test_workers_leave_when_their_parent_is_killed_and_a_second_run_pays_the_rest(processes, tmp_path: Path) -> None:
     path = payments(tmp_path)
     with opened(ScriptedNode(lambda number: Fate.HOLD_AFTER if number > 2 else Fate.ANSWER)) as node:
         process = start(node, path, "--workers", "2")
@@ -252,7 +260,7 @@ def test_workers_leave_when_their_parent_is_killed_and_a_second_run_pays_the_res
         assert len(node.created) == len(set(node.created)) == LINES
 
 
-def test_a_summary_that_cannot_be_printed_changes_no_exit_code(tmp_path: Path) -> None:
+def test_a_summary_that_cannot_be_printed_changes_no_exit_code(processes, tmp_path: Path) -> None:
     path = payments(tmp_path)
     with opened(ScriptedNode()) as node, open("/dev/full", "w") as full:
         command = [sys.executable, "-m", "raftpay_cli", "--address", node.address, "pay", str(path)]
@@ -263,7 +271,7 @@ def test_a_summary_that_cannot_be_printed_changes_no_exit_code(tmp_path: Path) -
     assert f"{LINES} lines are known to be in the ledger" in done.stderr
 
 
-def test_on_a_terminal_there_is_a_bar(tmp_path: Path) -> None:
+def test_on_a_terminal_there_is_a_bar(processes, tmp_path: Path) -> None:
     path = payments(tmp_path)
     terminal, other = pty.openpty()
     with opened(ScriptedNode()) as node:

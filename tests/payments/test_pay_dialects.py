@@ -52,6 +52,7 @@ def test_known_payments_in_random_dialects_are_read_exactly_or_refused():
     assert sum("--decimal" in error for _, error in refused[False]) >= 0.9 * len(refused[False]) > 0
 
 
+@pytest.mark.medium
 def test_a_file_that_is_cut_off_anywhere_pays_only_whole_lines():
     for seed in range(400):
         dice = random.Random(seed)
@@ -189,7 +190,7 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize(("data", "cause"), REFUSALS.values(), ids=REFUSALS)
-def test_what_is_in_doubt_is_refused_with_its_cause(data, cause):
+def test_what_is_in_doubt_is_refused_with_its_cause(processes, data, cause):
     with pytest.raises(ConfigError) as error:
         payments(data)
 
@@ -232,7 +233,7 @@ def test_whole_numbers_as_pandas_writes_them_are_read_beside_any_amount():
     assert [(each.code, each.timeout_s) for each in events(read(data))] == [(5, 0), (5, 0), (0, 60)]
 
 
-def test_a_workbook_has_the_digits_that_it_shows_and_the_rows_that_it_numbers():
+def test_a_workbook_has_the_digits_that_it_shows_and_the_rows_that_it_numbers(processes):
     rows = [[], ["", *CELLS], [], ["", "a", 17, 0.1 + 0.2, "EUR", 2026], ["", "a", "b", 1.234, "KWD"]]
 
     (batch,) = read(dialects.workbook([["Read me"]], rows))
@@ -253,7 +254,7 @@ def test_an_overdraft_limit_limits_the_account_also_if_it_is_zero():
     assert [(each.flags, each.overdraft_limit) for each in accounts] == [(limited, 0), (limited, 150000), (0, 0)]
 
 
-def test_a_cell_with_an_error_is_not_taken_for_empty():
+def test_a_cell_with_an_error_is_not_taken_for_empty(processes):
     data = io.BytesIO()
     with xlsxwriter.Workbook(data, {"in_memory": True}) as book:
         sheet = book.add_worksheet()

@@ -6,6 +6,8 @@ from tests.payments.clerk_story import ClerkStory
 from tests.payments.iso20022.message_story import MessageStory
 from tests.payments.pay_judge import judge
 
+pytestmark = pytest.mark.medium
+
 
 # Commands interrupted at once, and killed workers, leave sockets behind until their process ends, which is this one.
 @pytest.mark.long

@@ -659,7 +659,7 @@ def test_of_two_versions_that_begin_at_once_one_is_second(office: Office) -> Non
 
 
 def test_the_commands_of_the_page_do_what_it_says(
-    office: Office, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    processes, office: Office, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     page = (Path(__file__).parents[2] / "docs" / "guides" / "pay.md").read_text()
     lines = [
@@ -832,7 +832,7 @@ def test_a_transfer_that_meets_a_restored_ledger_is_not_called_refused(office: O
         assert "Run the same command again with --id" in office.said
 
 
-def test_number_cells_are_paid_as_text(office: Office) -> None:
+def test_number_cells_are_paid_as_text(processes, office: Office) -> None:
     head = [*HEADER.strip().split(","), "id", "metadata.order"]
     office.path.write_bytes(workbook([head, ["firm", "ann", 100.25, "EUR", 4711, 17, 5]]))
 

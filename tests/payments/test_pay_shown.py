@@ -60,7 +60,7 @@ def bills():
 
 
 @pytest.mark.parametrize("kind", ["xlsx", "xls", "ods"])
-def test_a_workbook_is_read_as_it_is_shown(kind, tmp_path):
+def test_a_workbook_is_read_as_it_is_shown(processes, kind, tmp_path):
     path = tmp_path / "bills"
     path.write_bytes(bills() if kind == "xlsx" else (Path(__file__).parent / f"workbooks/bills.{kind}").read_bytes())
 
@@ -108,12 +108,12 @@ UNSEEN = {
 
 
 @pytest.mark.parametrize(("data", "cause"), UNSEEN.values(), ids=UNSEEN)
-def test_nothing_is_paid_or_skipped_in_silence(data, cause):
+def test_nothing_is_paid_or_skipped_in_silence(processes, data, cause):
     with pytest.raises(ConfigError, match=cause):
         payments(data)
 
 
-def test_hidden_rows_can_be_left_out_and_a_formula_with_a_result_counts():
+def test_hidden_rows_can_be_left_out_and_a_formula_with_a_result_counts(processes):
     data = edited(FILTERED, b"<v>88</v>", b"<f>8*11</f><v>88</v>")
 
     assert payments(data, hidden="skip") == [("a", "c", 8800, "EUR", "")]

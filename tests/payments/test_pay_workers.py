@@ -80,7 +80,7 @@ class Paying:
         return self._summary.result(WAIT_S)
 
 
-def test_a_file_is_paid_and_paying_it_again_pays_nothing(tmp_path: Path) -> None:
+def test_a_file_is_paid_and_paying_it_again_pays_nothing(processes, tmp_path: Path) -> None:
     path = payments(tmp_path)
     with opened(ScriptedNode()) as node:
         first = pay_file(options(path, node))
@@ -145,7 +145,7 @@ def test_workers_killed_with_batches_in_hand_lose_nothing_and_double_nothing(fat
         assert any("another takes over its 2 unanswered batches" in notice for notice in paying.notices)
 
 
-def test_workers_killed_one_after_the_other_are_all_replaced(tmp_path: Path) -> None:
+def test_workers_killed_one_after_the_other_are_all_replaced(processes, tmp_path: Path) -> None:
     with opened(ScriptedNode()) as node:
         paying: list[Paying] = []
         kills = threading.Semaphore(4)
@@ -246,7 +246,7 @@ def test_a_node_that_comes_back_within_patience_is_waited_for(tmp_path: Path) ->
         assert_paid_once(node)
 
 
-def test_stop_waits_for_what_is_on_its_way_and_sends_no_more(tmp_path: Path) -> None:
+def test_stop_waits_for_what_is_on_its_way_and_sends_no_more(processes, tmp_path: Path) -> None:
     path = payments(tmp_path)
     with opened(ScriptedNode(lambda number: Fate.HOLD_BEFORE if number > 2 else Fate.ANSWER)) as node:
         paying = Paying(options(path, node, workers=1))
@@ -261,7 +261,9 @@ def test_stop_waits_for_what_is_on_its_way_and_sends_no_more(tmp_path: Path) -> 
         node.wait(lambda: node.connections == 0, "the workers have gone")
 
 
-def test_a_run_that_is_stopped_with_no_answer_in_time_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_that_is_stopped_with_no_answer_in_time_says_so(
+    processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(crew, "STOP_GRACE_S", 0.2)
     with opened(ScriptedNode(lambda number: Fate.HOLD_AFTER)) as node:
         paying = Paying(options(payments(tmp_path), node, workers=1))
@@ -274,7 +276,7 @@ def test_a_run_that_is_stopped_with_no_answer_in_time_says_so(tmp_path: Path, mo
         node.wait(lambda: node.connections == 0, "the worker has gone, with its batch unanswered")
 
 
-def test_a_worker_that_is_stuck_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_worker_that_is_stuck_is_replaced(processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(crew, "STUCK_AFTER_S", 1.0)
     with opened(ScriptedNode(lambda _: Fate.HOLD_AFTER)) as node:
         paying = Paying(PayOptions(payments(tmp_path), [node.address], batch=5, deadline_s=0.5))
@@ -290,7 +292,7 @@ def test_a_worker_that_is_stuck_is_replaced(tmp_path: Path, monkeypatch: pytest.
         assert_paid_once(node)
 
 
-def test_workers_that_cannot_live_end_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_that_cannot_live_end_the_run(processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(crew, "DEATHS_IN_ROW_MAX", 2)
     with opened(ScriptedNode()) as node:
         paying: list[Paying] = []
@@ -322,7 +324,7 @@ def test_a_request_that_the_cluster_refuses_as_such_ends_the_run(tmp_path: Path)
 
 
 @pytest.mark.parametrize("before", [Fate.ANSWER, Fate.DROP_AFTER])
-def test_who_pays_while_the_books_are_restored_is_told_to_run_it_again(tmp_path: Path, before: Fate) -> None:
+def test_who_pays_while_the_books_are_restored_is_told_to_run_it_again(processes, tmp_path: Path, before: Fate) -> None:
     with (
         opened(ScriptedNode(lambda number: before if number == 1 else Fate.RESTORED)) as node,
         pytest.raises(OutcomeUnknown, match="run the same command again"),

@@ -24,6 +24,8 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry, Journal, JournalOptions
 from tests.raft.test_transport import free_addresses
 
+pytestmark = pytest.mark.usefixtures("in_process_nodes")
+
 DEADLINE_S = 30
 
 

@@ -9,7 +9,7 @@ from raftpay.ops.export import export, open_target
 from raftpay.ops.export_sources import node_source
 from tests.export.ledgers import DAY, SIZES, START, balances_after, by_duckdb, by_pyarrow, content, node
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("outside_programs")
 
 
 def test_runs_side_by_side_continue_an_export_in_a_bucket(bucket, tmp_path):

@@ -259,7 +259,7 @@ def listed(value: str | list[str]) -> list[str]:
     return [value] if isinstance(value, str) else value
 
 
-def test_subprocesses_of_tests_know_only_a_dead_endpoint_and_dummy_keys() -> None:
+def test_subprocesses_of_tests_know_only_a_dead_endpoint_and_dummy_keys(processes) -> None:
     program = "import json, os; print(json.dumps({k: v for k, v in os.environ.items() if k.startswith('AWS_')}))"
     inherited = {"AWS_ENDPOINT_URL_S3": "other", "AWS_ROLE_ARN": "role", "AWS_REGION": "real", "no_proxy": "intranet"}
 
@@ -269,7 +269,6 @@ def test_subprocesses_of_tests_know_only_a_dead_endpoint_and_dummy_keys() -> Non
     assert json.loads(subprocess.check_output([sys.executable, "-c", program])) == ENVIRONMENT
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("bucket")
 def test_the_real_server_of_the_tests_listens_on_loopback_only(s3_server: S3Server) -> None:
     process = Path(f"/proc/{s3_server.pid}")

@@ -13,7 +13,9 @@ from tests.conftest import QUICK
 ASKED_TIMEOUT_S = 60
 
 
-def test_a_node_answers_and_ends_while_its_backup_target_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_answers_and_ends_while_its_backup_target_hangs(
+    processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It takes connections, and then never answers."""
     with socket.create_server((LOOPBACK, 0)) as silent:
         silent.settimeout(ASKED_TIMEOUT_S)

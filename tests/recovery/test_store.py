@@ -168,7 +168,6 @@ def test_what_a_killed_writer_left_is_found_a_day_later(tmp_path: Path) -> None:
     assert left_over(store, now_ns + day_ns + 1) == [f"parts/{now_ns}-1"]
 
 
-@pytest.mark.long
 def test_a_place_that_cannot_be_used_is_named(tmp_path: Path, bucket: str, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = "expected file:///FOLDER with the whole path, or s3://BUCKET/PREFIX"
     for url, complaint in (

@@ -41,7 +41,7 @@ def pay_and_back_up(cluster: LocalCluster, url: str) -> list[Transfer]:
     return acknowledged
 
 
-@pytest.mark.long
+@pytest.mark.medium
 def test_what_was_acknowledged_before_a_backup_is_in_the_cluster_restored_from_it(tmp_path: Path, bucket: str) -> None:
     """The continuous backup goes to the same bucket, with the same keys."""
     make_key_files("any", tmp_path / "backup.key", tmp_path / "backup.identity")

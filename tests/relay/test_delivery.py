@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 
+import pytest
+
 from raftpay.relay.delivery import Delivery
 from raftpay.relay.events import Event
 from raftpay.relay.position import Position
@@ -10,6 +12,7 @@ from tests.node.cluster import run_scenario
 from tests.relay.neighbours import Receiver, sender, until
 
 
+@pytest.mark.medium
 def test_it_stops_cleanly_while_thousands_of_events_wait_for_each_other(tmp_path):
     async def pages():
         yield [Event(f"ab-{number}-2", "transfer.made", 1, b"{}", ("a",)) for number in range(30_000)]

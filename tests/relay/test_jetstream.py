@@ -17,13 +17,14 @@ from raftpay.relay.endpoints import DeliveryError
 from tests.node.cluster import run_scenario
 from tests.relay.neighbours import Brokers, event, send_all, sender, until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("outside_programs")
 
 
 def sequences(events):
     return [one["sequence"] for one in events]
 
 
+@pytest.mark.medium
 def test_no_event_overtakes_one_that_the_stream_refuses(tmp_path):
     async def scenario():
         events = [event(number, {20: 9000, 150: 2_000_000}.get(number, 0)) for number in range(1, 201)]

@@ -16,7 +16,7 @@ from raftpay import Account, AsyncClient, Transfer
 from raftpay.local.ports import free_ports
 from tests.relay.neighbours import Brokers, Receiver, configured, until
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("outside_programs")
 ROUNDS, ACCOUNTS = int(os.environ.get("RELAY_KILL_ROUNDS", "1")), [f"a{number}" for number in range(20)]
 
 

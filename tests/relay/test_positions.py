@@ -23,6 +23,8 @@ from tests.node.test_epochs import restored, running
 from tests.node.test_limited import TILL, with_shop
 from tests.relay.neighbours import Receiver, configured, ids_of, pay, relaying, until
 
+pytestmark = pytest.mark.usefixtures("in_process_nodes")
+
 
 async def reader(ledger, name, **limits):
     return await ledger.bearer(await ledger.admin.add_access(name, Role.READER, extra=["relay"], **limits))

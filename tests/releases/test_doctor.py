@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from raftpay import AsyncClient
 from raftpay.health.doctor import Doctor
 from raftpay.operations import Founded
@@ -10,6 +12,7 @@ from raftpay.ops.found import try_found
 from tests.releases.table import PRESENT, RELEASES
 
 
+@pytest.mark.medium
 def test_nodes_of_the_last_release_are_examined_as_far_as_they_tell(make_nodes, code_of):
     nodes = make_nodes("mixed")
     nodes.run(code_of(RELEASES[1]), "n1", "n2")

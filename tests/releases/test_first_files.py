@@ -99,7 +99,6 @@ FILES = [
 ]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("is_whole", [False, True], ids=["half", "whole"])
 def test_a_file_is_paid_once_with_each_option_of_that_release(
     is_whole: bool, office: Office, code_of: Callable[[Release], Code]
@@ -131,6 +130,7 @@ def test_a_file_is_paid_once_with_each_option_of_that_release(
     assert codes == ([6, 6, 6, 6, 6, 1, 6, 0, 1] if is_whole else [row[4] for row in FILES])
 
 
+@pytest.mark.medium
 def test_accounts_that_it_began_to_load_are_completed(office: Office, code_of: Callable[[Release], Code]) -> None:
     text = "id,currency,overdraft_limit,flags\n" + "".join(
         f"w{n},BTC,0.25,debits_must_not_exceed_credits\n" for n in range(4)

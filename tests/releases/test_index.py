@@ -4,8 +4,6 @@ import os
 import subprocess
 import sys
 
-import pytest
-
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES
 
 # Seals up to so many segments, and prints what the queries on accounts return.
@@ -37,7 +35,6 @@ for index in getattr(archive, "indexes", ()):
 """
 
 
-@pytest.mark.long
 def test_a_node_may_go_back_and_be_upgraded_again(code_of, tmp_path):
     def run(code, segments):
         command = [sys.executable, "-c", PROGRAM, str(segments)]

@@ -18,7 +18,7 @@ from tests.export.ledgers import balances_of, by_duckdb, by_pyarrow
 from tests.releases.table import DEADLINE_S, PRESENT, RELEASES, Code, Nodes, Release, finish
 from tests.releases.user import BULK
 
-pytestmark = pytest.mark.long
+pytestmark = pytest.mark.usefixtures("earlier_releases")
 
 
 CodeOf = Callable[[Release], Code]
@@ -133,6 +133,11 @@ def wait_sealed(nodes: Nodes, count: int = 1) -> None:
     nodes.wait(is_sealed, DEADLINE_S, "history is not sealed")
 
 
+def latest_in_ci(releases):
+    return [*releases[:-1], pytest.param(releases[-1], marks=pytest.mark.medium)]
+
+
+@pytest.mark.medium
 def test_the_version_is_newer_than_that_of_the_releases_before(code_of: CodeOf) -> None:
     """Else `pip install --upgrade` does nothing."""
     texts = [(code_of(release).root / "raftpay/__init__.py").read_text() for release in RELEASES]
@@ -141,7 +146,7 @@ def test_the_version_is_newer_than_that_of_the_releases_before(code_of: CodeOf) 
     assert max(map(Version, released)) < Version(raftpay.__version__)
 
 
-@pytest.mark.parametrize("release", PUBLISHED, ids=str)
+@pytest.mark.parametrize("release", latest_in_ci(PUBLISHED), ids=str)
 def test_every_name_flag_and_key_of_a_release_is_still_there(release: Release, code_of: CodeOf, tmp_path: Path) -> None:
     (before,), (now,) = (code.run(tmp_path, ["surface", release.payments]) for code in (code_of(release), PRESENT))
 
@@ -149,7 +154,7 @@ def test_every_name_flag_and_key_of_a_release_is_still_there(release: Release, c
     assert lost(release, set(before), set(now)) == []
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", latest_in_ci(RELEASES), ids=str)
 def test_what_a_release_stored_opens_and_its_scripts_go_on(
     release: Release, code_of: CodeOf, make_nodes: MakeNodes, target: str
 ) -> None:
@@ -215,7 +220,7 @@ def restore(make_nodes: MakeNodes, target: str) -> Nodes:
     return nodes
 
 
-@pytest.mark.parametrize("release", [release for release in PUBLISHED if release.rolls], ids=str)
+@pytest.mark.parametrize("release", latest_in_ci([release for release in PUBLISHED if release.rolls]), ids=str)
 def test_a_cluster_is_upgraded_node_by_node_under_load(
     release: Release, code_of: CodeOf, make_nodes: MakeNodes, target: str
 ) -> None:

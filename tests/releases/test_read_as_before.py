@@ -13,6 +13,7 @@ SPACED = "debit_account, credit_account, amount, currency, reference\n\n" + "".j
 
 
 # From 0.3.0 on such a file is read as it is today.
+@pytest.mark.medium
 @pytest.mark.parametrize("release", RELEASES[:3], ids=str)
 def test_spaces_before_quotes_pay_nobody_twice(release, office, code_of):  # noqa: F811 - the fixture
     (office.folder / "wages.csv").write_text(SPACED)

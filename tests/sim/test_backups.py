@@ -20,7 +20,7 @@ from tests.sim.remedies.search import search
 URL = "s3://sim/backup"
 
 
-def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired() -> None:
+def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired(simulator) -> None:
     losses = tuple((6.0, kind) for kind in (BLOCKS, STATES, SNAPSHOTS, HISTORY, LEASES))
     lines: list[str] = []
 
@@ -30,7 +30,7 @@ def test_a_backup_that_loses_every_kind_of_object_in_bad_weather_is_repaired() -
     assert any("the target loses" in line for line in lines)
 
 
-def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness() -> None:
+def test_a_backup_that_is_lost_after_its_cluster_is_no_failure_of_liveness(simulator) -> None:
     lines: list[str] = []
 
     outcome = simulate(Plan(183473070117, requests=50, only=()), lines.append)
@@ -49,7 +49,9 @@ def test_a_story_passes_with_its_safeguard_and_fails_without(removal: Removal) -
     assert (found.violation, found.whole_fails) == (removal.violation, 0), found
 
 
-def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_after_a_restart_no_lease_is_renewed_over_a_gap_in_the_backup(
+    simulator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The journal was compacted before it was shipped, and the nodes restarted before a snapshot closed the gap."""
     simulation = Simulation(Plan(1, requests=600, kinds=(), story=Story(lease_s=2.0)), links={})
     objects, put = simulation.vault.objects, SimRequests.put

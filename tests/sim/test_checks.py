@@ -38,7 +38,7 @@ def first_failure(seeds: range, like: Plan) -> Outcome:
     return next(outcome for outcome in outcomes if outcome.violation)
 
 
-def test_an_acknowledgement_before_the_fsync_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_acknowledgement_before_the_fsync_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Following, "durable_index", lambda following: following.index)
 
     outcome = first_failure(range(3), Plan(0, requests=100))
@@ -46,7 +46,7 @@ def test_an_acknowledgement_before_the_fsync_is_found(monkeypatch: pytest.Monkey
     assert outcome.violation == "persist before you send"
 
 
-def test_a_leader_that_counts_what_it_has_not_synced_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_that_counts_what_it_has_not_synced_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     def quorum_index(replication: Replication) -> int:
         matches = [progress.match_index for progress in replication.followers.values()]
         return sorted([replication._log.journal.last_index, *matches])[len(matches) // 2]
@@ -58,7 +58,7 @@ def test_a_leader_that_counts_what_it_has_not_synced_is_found(monkeypatch: pytes
     assert outcome.violation == "commit only what a majority has fsynced"
 
 
-def test_a_vote_that_is_not_saved_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_vote_that_is_not_saved_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(RaftLog, "setCurrentTerm", lambda log, term, voted_for: None)
 
     outcome = first_failure(range(3), Plan(0, requests=100))
@@ -66,7 +66,7 @@ def test_a_vote_that_is_not_saved_is_found(monkeypatch: pytest.MonkeyPatch) -> N
     assert outcome.violation == "persist before you send"
 
 
-def test_a_leader_may_lack_only_what_was_committed_after_its_term() -> None:
+def test_a_leader_may_lack_only_what_was_committed_after_its_term(simulator) -> None:
     """Seed 120004802: a paused candidate of term 2 read its vote when term 3 had committed more entries of term 1."""
     simulation = Simulation(Plan(1, kinds=()), links={})
     with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
@@ -85,7 +85,7 @@ def test_a_leader_may_lack_only_what_was_committed_after_its_term() -> None:
             invariants._elected(leader.life, term)
 
 
-def test_a_node_may_truncate_only_what_was_committed_after_its_term() -> None:
+def test_a_node_may_truncate_only_what_was_committed_after_its_term(simulator) -> None:
     simulation = Simulation(Plan(1, kinds=()), links={})
     with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
         simulation.begin()
@@ -112,7 +112,7 @@ def test_a_read_without_a_round_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
     assert outcome.violation == "linearizability"
 
 
-def test_an_answer_that_is_older_than_the_question_allows_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_answer_that_is_older_than_the_question_allows_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     def submit_recent(reads: LinearizableReads, call: Call, steps: Iterator[None], *, age_max_s: float, **how) -> None:
         reads.submit_local(call, steps, **how)
 
@@ -123,7 +123,9 @@ def test_an_answer_that_is_older_than_the_question_allows_is_found(monkeypatch: 
     assert outcome.violation == "linearizability"
 
 
-def test_a_leader_that_is_ready_before_its_own_entry_is_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_that_is_ready_before_its_own_entry_is_applied_is_found(
+    simulator, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(StockEngine, "is_ready", property(lambda stock: stock.role == LEADER))
 
     outcome = first_failure(range(20), Plan(0, requests=400))
@@ -131,7 +133,7 @@ def test_a_leader_that_is_ready_before_its_own_entry_is_applied_is_found(monkeyp
     assert outcome.violation in ("linearizability", "the engine keeps running", "no exception")
 
 
-def test_a_name_that_was_not_fsynced_is_found_without_a_power_loss(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_name_that_was_not_fsynced_is_found_without_a_power_loss(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SimDisk, "fsync_folder", lambda disk, folder="": None)
 
     outcome = first_failure(range(1), Plan(0, requests=100, kinds=()))
@@ -139,7 +141,7 @@ def test_a_name_that_was_not_fsynced_is_found_without_a_power_loss(monkeypatch: 
     assert outcome.violation == "durability"
 
 
-def test_a_synced_entry_may_be_gone_only_if_the_snapshot_is_of_a_later_term() -> None:
+def test_a_synced_entry_may_be_gone_only_if_the_snapshot_is_of_a_later_term(simulator) -> None:
     """Seed 136008968: a node was killed between fetching a snapshot and dropping the log that contradicts it."""
     simulation = Simulation(Plan(1, kinds=()), links={})
     with closing(simulation), clock_replaced(simulation.schedule.engine_clock):
@@ -157,7 +159,7 @@ def test_a_synced_entry_may_be_gone_only_if_the_snapshot_is_of_a_later_term() ->
             invariants.starting(life, is_damaged=True, is_read=False)
 
 
-def test_a_pre_vote_against_a_leader_that_is_heard_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pre_vote_against_a_leader_that_is_heard_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         Elections, "answer_pre_vote", lambda elections, message: PreVoteReply(message.term, granted=True)
     )
@@ -167,7 +169,7 @@ def test_a_pre_vote_against_a_leader_that_is_heard_is_found(monkeypatch: pytest.
     assert outcome.violation == "no vote against a leader that is heard"
 
 
-def test_an_entry_that_is_mended_with_other_bytes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_entry_that_is_mended_with_other_bytes_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     known = Journal.payload_in_memory
     monkeypatch.setattr(
         Journal,
@@ -180,7 +182,7 @@ def test_an_entry_that_is_mended_with_other_bytes_is_found(monkeypatch: pytest.M
     assert outcome.violation == "repairs are right"
 
 
-def test_a_peer_that_gives_another_entry_and_is_believed_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_that_gives_another_entry_and_is_believed_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     right = Files._entry
 
     def entry(files: Files, message: FileFetch, index: int, term: int) -> tuple[bytes, int]:
@@ -196,7 +198,7 @@ def test_a_peer_that_gives_another_entry_and_is_believed_is_found(monkeypatch: p
     assert outcome.violation == "repairs are right"
 
 
-def test_damage_that_is_none_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damage_that_is_none_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.storage.scrub._is_zero", lambda file, start, stop: False)
 
     outcome = first_failure(range(10), Plan(0, kinds=()))
@@ -213,7 +215,7 @@ def test_damage_that_is_passed_over_is_found(monkeypatch: pytest.MonkeyPatch) ->
     assert outcome.violation == "damage is repaired"
 
 
-def test_a_node_that_goes_on_with_wrong_books_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_goes_on_with_wrong_books_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Books, "_check", lambda books: None)
 
     violations = (simulate(Plan(seed, kinds=("alter",))).violation for seed in range(10))

@@ -26,7 +26,7 @@ def results(*numbers: CreateTransferResult) -> Outcomes[CreateTransferResult]:
     return Outcomes(TRANSFER_RESULTS, [(1, bytes(numbers))])
 
 
-def test_a_client_that_forgets_what_may_have_happened_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_that_forgets_what_may_have_happened_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     """Told "it may have happened", then "it did not"; and paid later."""
     monkeypatch.setattr(Doubts, "has_any", lambda doubts, ids: False)
 
@@ -94,14 +94,14 @@ def test_payers_ask_every_question_about_the_books() -> None:
     } == {name for name, operation in OPERATIONS.items() if operation.is_about_books}
 
 
-def test_an_event_that_a_reader_is_not_given_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_event_that_a_reader_is_not_given_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.sim.applications.SHARE", 1.0)
     monkeypatch.setattr("raftpay.ledger.query.changes._Page._transaction", lambda *_: None)
 
     assert first_failure(range(3), Plan(0, kinds=())).violation == "the events are those of the log"
 
 
-def test_a_hold_that_forgets_its_captures_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hold_that_forgets_its_captures_is_found(simulator, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftpay.sim.cards.SHARE", 1.0)
     monkeypatch.setattr("raftpay.ledger.query.progress.captured_before", lambda _: 0)
 

@@ -14,6 +14,8 @@ from raftpay.sim.settings import SEALED, Settings
 from raftpay.sim.story import LEASE_S, Story
 from raftpay.storage import files
 
+pytestmark = pytest.mark.usefixtures("simulator")
+
 
 @pytest.fixture(autouse=True)
 def in_every_run(monkeypatch) -> None:

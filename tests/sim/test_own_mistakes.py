@@ -52,7 +52,7 @@ def test_the_end_of_an_old_connection_does_not_arrive_on_the_next_one(seed: int)
     assert heard == [ReadIndex(7)]
 
 
-def test_a_copy_taken_while_a_snapshot_is_installed_has_what_the_snapshot_has() -> None:
+def test_a_copy_taken_while_a_snapshot_is_installed_has_what_the_snapshot_has(simulator) -> None:
     """Seed 136009284: its journal was still empty, so the copy was expected to be noticed as an older one."""
     simulation = Simulation(Plan(1, requests=150, kinds=()))
     schedule, volumes = simulation.schedule, simulation.faults._volumes

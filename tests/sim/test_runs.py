@@ -20,6 +20,8 @@ from raftpay.sim.plan import AT_THE_END_S, SWARM_KINDS_MAX, Fault, plan
 from raftpay.sim.run import FAULTS_MAX_S, FAULTS_MIN_S, Plan, Simulation, simulate
 from raftpay.sim.scrubs import NEVER
 
+pytestmark = pytest.mark.usefixtures("simulator")
+
 FIRST_SEED = 20_000
 FRESH = [random.randrange(10**9) for _ in range(3)]
 
@@ -32,7 +34,7 @@ def explain(plan: Plan) -> str:
     return "\n".join([*outcome.last_events, f"{outcome.violation}: {outcome.what}", f"replay: {plan.command()}"])
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + 12))
+@pytest.mark.parametrize("seed", [pytest.param(FIRST_SEED + n, marks=[pytest.mark.fast] * (n < 3)) for n in range(12)])
 def test_three_nodes_keep_their_promises_under_all_faults(seed: int) -> None:
     assert explain(Plan(seed, spares=True)) == ""
 

@@ -11,6 +11,8 @@ from raftpay.sim.run import Plan, simulate
 from raftpay.sim.search import Tally, search, soak
 from raftpay_cli.root import root
 
+pytestmark = pytest.mark.usefixtures("simulator")
+
 SHORT = Plan(30_000, requests=60)
 
 

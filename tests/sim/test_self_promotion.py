@@ -213,7 +213,7 @@ def test_a_condition_holds_the_standby_back_and_without_it_that_promotes_itself(
 
 
 @pytest.mark.parametrize("admits", [False, True])
-def test_a_new_leader_finishes_the_promotion_logs_its_evidence_and_admits_only_if_told(admits):
+def test_a_new_leader_finishes_the_promotion_logs_its_evidence_and_admits_only_if_told(simulator, admits):
     with two_sites() as sites:
         sites.change(admits=admits)
         sites.lose()
@@ -227,7 +227,7 @@ def test_a_new_leader_finishes_the_promotion_logs_its_evidence_and_admits_only_i
         assert steps["take_over"].endswith("s while the backup target worked; lease 2 s; armed by alice")
 
 
-def test_an_earlier_loss_that_nobody_has_admitted_is_not_admitted_with_it():
+def test_an_earlier_loss_that_nobody_has_admitted_is_not_admitted_with_it(simulator):
     with two_sites() as sites:
         sites.change(admits=True)
         sites.lose()
@@ -240,14 +240,14 @@ def test_an_earlier_loss_that_nobody_has_admitted_is_not_admitted_with_it():
         assert sites.status().epoch.is_admitted is False
 
 
-def test_a_false_alarm_ends_as_a_switch():
+def test_a_false_alarm_ends_as_a_switch(simulator):
     with two_sites() as sites:
         assert sites.until(sites.is_open)
 
         assert sites.status().epoch.lineage == 0
 
 
-def test_a_leader_without_a_lease_that_starts_after_the_decision_keeps_the_standby_closed():
+def test_a_leader_without_a_lease_that_starts_after_the_decision_keeps_the_standby_closed(simulator):
     with two_sites() as sites:
         sites.lose()
         assert sites.until(sites.has_decided)
@@ -259,7 +259,7 @@ def test_a_leader_without_a_lease_that_starts_after_the_decision_keeps_the_stand
             assert sites.until(sites.is_open, 1.0)
 
 
-def test_a_wrong_clock_does_not_end_a_pause():
+def test_a_wrong_clock_does_not_end_a_pause(simulator):
     with two_sites() as sites:
         pause(sites)
         sites.lose()

@@ -15,6 +15,8 @@ from raftpay.sim.run import Plan, Simulation, undisturbed
 from raftpay.sim.story import Story
 from raftpay.sim.trace import ViolationError
 
+pytestmark = pytest.mark.usefixtures("simulator")
+
 
 @contextmanager
 def running() -> Iterator[tuple[Simulation, SimNode]]:

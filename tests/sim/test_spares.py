@@ -18,6 +18,8 @@ from raftpay.sim.trace import ViolationError
 from tests.sim.remedies.mutations import Instead, ReadAs, Returns, taken_out
 from tests.sim.test_runs import FIRST_SEED, explain
 
+pytestmark = pytest.mark.usefixtures("simulator")
+
 SEEDS = list(islice((seed for seed in count(FIRST_SEED) if spares.draw(seed, 3).spares), 2))
 
 

@@ -15,6 +15,8 @@ from raftpay.sim.standby import SWITCHED_S
 from raftpay.sim.story import FAIRER, LEASE_S, Ending, Story
 from raftpay.storage.journal import Entry
 
+pytestmark = pytest.mark.usefixtures("simulator")
+
 SWITCH = Plan(73, requests=30, kinds=(), story=Story(ending=Ending.SWITCH))
 LOOK_S = 0.0002
 # Whether each is done, once those before it are: by the simulation, the first cluster's leader and the standby's.

@@ -13,6 +13,8 @@ from raftpay.sim.run import Plan, Simulation
 from raftpay.sim.trace import ViolationError
 from raftpay.wire.frames import Lane
 
+pytestmark = pytest.mark.usefixtures("simulator")
+
 # Of those whose lines are long, some keep what waits in the network, the others in the sender.
 SEEDS = [seed for seed in range(60) if wires.draw(seed, ["n1", "n2"])]
 DEEP = [seed for seed in SEEDS if wires.draw(seed, ["n1", "n2"])["n1", "n2"].is_deep]

@@ -58,7 +58,7 @@ def test_it_is_used_once_at_a_time_also_within_a_process(tmp_path: Path) -> None
     opened(tmp_path).close()
 
 
-def test_it_is_free_again_when_the_process_that_held_it_was_killed(tmp_path: Path) -> None:
+def test_it_is_free_again_when_the_process_that_held_it_was_killed(processes, tmp_path: Path) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", HOLDER, str(tmp_path)], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as holder:

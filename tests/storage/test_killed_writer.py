@@ -39,7 +39,7 @@ while True:
 
 
 @pytest.mark.parametrize("round_count", [3])
-def test_all_that_a_killed_process_printed_as_synced_is_there(tmp_path: Path, round_count: int) -> None:
+def test_all_that_a_killed_process_printed_as_synced_is_there(processes, tmp_path: Path, round_count: int) -> None:
     synced = 0
     for lines in range(100, 100 + 150 * round_count, 150):
         with subprocess.Popen(

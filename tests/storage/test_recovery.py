@@ -65,6 +65,7 @@ def test_a_torn_tail_is_cut_and_reported() -> None:
     assert Journal.open(disk, TINY).recovery.torn_file == ""
 
 
+@pytest.mark.medium
 def test_power_may_fail_again_while_a_torn_tail_is_erased() -> None:
     for seed, moment in itertools.product(range(60), range(16)):
         disk = SimDisk(seed)

@@ -63,6 +63,7 @@ def test_what_is_written_is_found_again_with_its_header() -> None:
     assert b"".join(found.chunks(info)) == b"".join(content(7))
 
 
+@pytest.mark.medium
 def test_a_header_may_list_the_files_of_a_long_history() -> None:
     disk = SimDisk()
     store = reopened(disk)

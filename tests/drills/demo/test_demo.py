@@ -65,8 +65,7 @@ def wait_for_line(process: subprocess.Popen[str], part: str) -> None:
     raise AssertionError(f"the demo ended before it said {part!r}")
 
 
-@pytest.mark.long
-def test_a_small_demo_proves_its_books_and_leaves_nothing_running(tmp_path: Path) -> None:
+def test_a_small_demo_proves_its_books_and_leaves_nothing_running(full_drill, tmp_path: Path) -> None:
     out, token = tmp_path / "out", uuid.uuid4().hex
     payments = 3000
     process = demo(out, "--payments", str(payments), "--seed", "7", "--json", token=token)
@@ -103,7 +102,9 @@ def test_a_demo_of_few_payments_goes_in_small_requests() -> None:
     assert sizes == [20, 250]
 
 
-def test_the_last_payments_wait_for_a_kill_that_comes_late(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_last_payments_wait_for_a_kill_that_comes_late(
+    processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     kill = LocalCluster.kill
 
     def kill_late(cluster: LocalCluster, name: str) -> None:
@@ -120,7 +121,7 @@ def test_the_last_payments_wait_for_a_kill_that_comes_late(tmp_path: Path, monke
     assert result.failover.silence is not None
 
 
-def test_a_demo_that_is_interrupted_leaves_nothing_running(tmp_path: Path) -> None:
+def test_a_demo_that_is_interrupted_leaves_nothing_running(processes, tmp_path: Path) -> None:
     token = uuid.uuid4().hex
     process = demo(tmp_path / "out", "--payments", "30000", token=token)
     wait_for_line(process, "paying")

@@ -18,8 +18,8 @@ from raftpay.errors import LocalClusterError
 from raftpay_cli.root import root
 
 
-@pytest.mark.long
-def test_the_system_survives_a_lost_site_and_a_test_copy(tmp_path):
+@pytest.mark.medium
+def test_the_system_survives_a_lost_site_and_a_test_copy(full_drill, tmp_path):
     done = CliRunner().invoke(root, ["drill", "system", "site", "copy", "--seed=1", f"--out={tmp_path}", "--json"])
 
     report = json.loads(done.stdout)
@@ -29,8 +29,7 @@ def test_the_system_survives_a_lost_site_and_a_test_copy(tmp_path):
     assert "raftpay standby promote --accept-loss" in next(tmp_path.glob("*/commands.log")).read_text()
 
 
-@pytest.mark.long
-def test_holds_go_on_at_the_standby_while_the_primary_is_cut_off(tmp_path):
+def test_holds_go_on_at_the_standby_while_the_primary_is_cut_off(full_drill, tmp_path):
     done = CliRunner().invoke(root, ["drill", "system", "cutoff", f"--out={tmp_path}", "--json"])
 
     report = json.loads(done.stdout)
@@ -45,8 +44,7 @@ def test_the_cutoff_is_not_combined_with_other_disasters():
     assert (done.exit_code, "cutoff runs alone" in done.stderr) == (2, True)
 
 
-@pytest.mark.long
-def test_a_site_that_never_started_fails_the_checks(tmp_path, monkeypatch):
+def test_a_site_that_never_started_fails_the_checks(full_drill, tmp_path, monkeypatch):
     monkeypatch.setitem(sites_module.wait_until.__kwdefaults__, "timeout_s", 0)
     (tmp_path / "clusters").mkdir()
     with closing(Sites(tmp_path / "clusters", webhook_url="", secret="")) as sites:

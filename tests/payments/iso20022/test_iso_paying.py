@@ -237,7 +237,7 @@ def test_no_refusal_has_a_code_that_reads_as_paid_or_is_no_status_reason():
     assert codes.isdisjoint({None, "AM05", "NOOR", "ARDT", "RF01"})
 
 
-def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_those_of_others(tmp_path):
+def test_a_limited_token_pays_messages_from_its_accounts_and_cannot_touch_those_of_others(in_process_nodes, tmp_path):
     async def scenario():
         async with running(tmp_path) as (cluster, admin, tls):
             await admin.create_account(Account("shop", "EUR", flags=LIMITED))
