@@ -13,6 +13,7 @@ from raftpay.local.ports import free_pairs
 from tests.app.entrances import by_client, run
 from tests.app.test_entrances import CASES, entered
 from tests.cli.test_ledger_commands import raftpay
+from tests.cli.usage import assert_usage_error
 
 pytestmark = pytest.mark.long
 _numbers = itertools.count()
@@ -196,20 +197,26 @@ def test_a_transaction_gives_its_value_date_to_its_legs(sale, client, web):
 
 
 @pytest.mark.parametrize(
-    "line",
+    ("line", "message"),
     [
-        "transfer a b 1.00 --value-date=",
-        "transfer a b 1.00 --value-date=1.2.2024",
-        "transfer a b 1.00 --take-rest",
-        "transfer --adjust=h --timeout=0",
-        "account close a --to=b",
-        'transaction load --line={"transaction":{"id":"t","reverses":"a","value_date":"2024-02-29"}}',
-        'transaction load --line={"transaction":{"id":"t","posts":"a","voids":"a"}}',
-        'transaction load --line={"transaction":{"id":"t","posts":"a","legs":[]}}',
+        ("transfer a b 1.00 --value-date=", "found '', expected a day"),
+        ("transfer a b 1.00 --value-date=1.2.2024", "found '1.2.2024', expected a day"),
+        ("transfer a b 1.00 --take-rest", "--take-rest stands for the amount"),
+        ("transfer --adjust=h --timeout=0", "--adjust needs the hold's new total"),
+        ("account close a --to=b", "run it again with --yes"),
+        (
+            'transaction load --line={"transaction":{"id":"t","reverses":"a","value_date":"2024-02-29"}}',
+            "found no legs",
+        ),
+        (
+            'transaction load --line={"transaction":{"id":"t","posts":"a","voids":"a"}}',
+            "one transaction to post or to void",
+        ),
+        ('transaction load --line={"transaction":{"id":"t","posts":"a","legs":[]}}', "found 'legs' in ending"),
     ],
 )
-def test_what_is_unclear_is_not_sent(line):
-    assert raftpay(*line.split()).exit_code == 2
+def test_what_is_unclear_is_not_sent(line, message):
+    assert_usage_error(raftpay(*line.split()), message)
 
 
 def test_a_reader_that_knows_only_the_events_of_0_3_0_gets_every_balance_right(sale, client, web):

@@ -32,6 +32,7 @@ from raftpay.storage.files import read_whole
 from raftpay.storage.sim_disk import SimDisk
 from raftpay_cli.root import root
 from tests.archive.histories import STORE, HistoryMaker, run
+from tests.cli.usage import assert_usage_error
 
 CLUSTER = "pay-1"
 STEADY = settings(derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])
@@ -183,7 +184,7 @@ def test_the_command_names_the_file_that_was_changed(tmp_path: Path) -> None:
 
 
 def test_data_without_deep_is_wrong_usage(tmp_path: Path) -> None:
-    assert raftpay("check", "--data", str(tmp_path)).exit_code == 2
+    assert_usage_error(raftpay("check", "--data", str(tmp_path)), "--data goes with --deep")
     nobodys = raftpay("check", "--deep", "--data", str(tmp_path))
     assert (nobodys.exit_code, nobodys.stdout) == (3, "")
     assert "it is not a node's data directory" in nobodys.stderr

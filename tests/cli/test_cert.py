@@ -18,6 +18,7 @@ from raftpay.wire.tls import NodeTls
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from raftpay_cli.settings import Settings
+from tests.cli.usage import assert_usage_error
 
 THREE = ("--node", "n1=host1", "--node", "n2=10.0.0.2", "--node", "n3=fd00::3")
 
@@ -72,7 +73,7 @@ def test_a_renewal_keeps_the_role_unless_another_is_given(pay: Path, monkeypatch
     assert "reader" in raftpay("cert", "show").stdout
 
     certificate.write_text("damaged")
-    assert raftpay("cert", "client", "viewer").exit_code == ExitCode.USAGE
+    assert_usage_error(raftpay("cert", "client", "viewer"), "has no readable certificate")
     assert "may do everything" in raftpay("cert", "client", "viewer", "--role", "all").stderr
     assert roles(pay)["client-viewer"] == "all"
 
@@ -128,7 +129,7 @@ def test_a_ca_whose_replacement_was_interrupted_still_signs(
 
     with monkeypatch.context() as patch:
         patch.setattr(certificates, "_replace", full)
-        assert raftpay("cert", "ca", "--replace", "--config", config).exit_code == ExitCode.USAGE
+        assert_usage_error(raftpay("cert", "ca", "--replace", "--config", config), "the disk is full")
 
     assert raftpay("cert", "node", "n1", "--config", config).exit_code == 0
     assert raftpay("cert", "client", "shop", "--config", config).exit_code == 0

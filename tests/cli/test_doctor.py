@@ -12,6 +12,7 @@ from raftpay import Account, Client, Transfer
 from raftpay.local.sickness import Sickness
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from tests.cli.usage import assert_usage_error
 
 PATIENCE_S = 90.0
 
@@ -74,12 +75,20 @@ def test_a_bundle_has_indicators_but_no_payment_or_path_and_replaces_no_file(clu
     assert "fsync_s" in json.loads(text)["nodes"][0]["samples"][-1]
     assert "secret" not in text
     assert str(cluster.directory) not in text
-    assert (again.exit_code, path.read_text()) == (2, text)
+    assert_usage_error(again, "Name a new file")
+    assert path.read_text() == text
 
 
-@pytest.mark.parametrize("words", [["--ago", "5000"], ["--ago", "-1"], ["--watch", "--history"]])
-def test_what_cannot_be_answered_is_a_usage_error(raftpay, words):
-    assert raftpay("doctor", *words).exit_code == 2
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        ("--ago 5000", "the indicators reach back"),
+        ("--ago -1", "not in the range"),
+        ("--watch --history", "use only one of"),
+    ],
+)
+def test_what_cannot_be_answered_is_a_usage_error(raftpay, words, message):
+    assert_usage_error(raftpay("doctor", *words.split()), message)
 
 
 def test_watching_prints_a_line_at_once_and_ends_with_ctrl_c(cluster):

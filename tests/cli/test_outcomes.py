@@ -14,6 +14,7 @@ from raftpay import Account
 from raftpay.ledger import Command, CreateAccounts
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from tests.cli.usage import assert_usage_error
 from tests.payments.scripted_node import Fate, ScriptedNode
 
 END_S = 20.0
@@ -131,4 +132,5 @@ def test_ctrl_c_does_not_wait_for_a_store_that_does_not_answer(processes) -> Non
 
 def test_an_empty_id_is_not_replaced_by_a_new_one_at_each_attempt() -> None:
     with ScriptedNode() as node:
-        assert (transfer(node, "--id", "").exit_code, node.requests) == (ExitCode.USAGE, 0)
+        assert_usage_error(transfer(node, "--id", ""), "--id is empty")
+        assert node.requests == 0

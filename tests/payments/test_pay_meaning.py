@@ -167,9 +167,11 @@ def test_a_payer_whose_access_is_taken_back_hears_what_was_paid(office: Office) 
 def test_who_may_not_pay_is_told_that_nothing_was_sent(office: Office) -> None:
     office.node.are_notes_scripted, office.node.script = True, lambda _: Fate.INVALID
     codes = [office.pay(SALARIES)]
+    assert "nothing was sent now: the cluster refused" in office.said
     office.node.script = lambda _: Fate.ANSWER
     office.apply(CreateAccounts([Account("raftpay:files", "EUR")]))
     codes.append(office.pay())
+    assert "no payment was sent" in office.said
 
     assert codes == [2, 2]
     assert office.has("ann", "bob") == [0, 0]
@@ -199,6 +201,7 @@ def test_a_new_name_for_each_attempt_pays_nobody_twice(office: Office) -> None:
     assert "as --run dec-1, and its payments may have been made" in office.said
     assert office.pay() == 0
     assert office.pay(None, "--run", "dec-3") == 2
+    assert "not within the hour" in office.said
     assert office.has("ann", "bob") == [2000, 2000]
 
 
@@ -213,6 +216,7 @@ def test_an_amount_in_a_unit_of_ones_own_is_the_same_in_a_file_and_everywhere_el
     assert "in whole numbers: --own-currency TOKEN." in advice
     assert "balance 5 TOKEN" in office.said
     assert office.pay(HEADER + "x,y,5.5,TOKEN,\n", "--own-currency", "TOKEN") == 2
+    assert "TOKEN has none" in office.said
 
 
 def test_a_run_named_by_a_mac_is_the_run_of_that_name(office: Office) -> None:
@@ -259,6 +263,7 @@ def test_a_file_that_was_added_to_pays_the_rest(office: Office) -> None:
     assert office.pay(None, *answer) == 6
     # The answer was for that version. The same command for another one asks again.
     assert office.pay(SALARIES + "firm,cho,1000,EUR,salary\nfirm,ann,1000,EUR,salary\n", *answer) == 2
+    assert "already made: 3; left: 1" in office.said
     assert office.has("ann", "bob", "cho") == [1000, 1000, 1000]
 
 
@@ -382,6 +387,7 @@ def test_ids_that_have_lost_their_zeros_pay_nobody_twice(office: Office) -> None
     assert office.pay("id," + HEADER + "101,firm,ann,5,EUR,\n") == 2
     assert "the same payment was made with the id 000101" in office.said
     assert office.pay("id," + HEADER + "101.0,firm,ann,5,EUR,\n") == 2
+    assert "has the id 101.0, and the same payment" in office.said
     assert office.pay("id," + HEADER + "101,firm,ann,6,EUR,\n") == 0
 
 
@@ -423,6 +429,7 @@ def test_a_copy_under_another_name_is_known(office: Office, is_altered: bool) ->
     code = office.pay(SALARIES.replace("ann,1000,EUR,salary", "ann,1000,EUR,Salary") if is_altered else SALARIES)
 
     assert code == (2 if is_altered else 6)
+    assert ("shares payments with" in office.said) == is_altered
     assert office.has("ann", "bob") == [1000, 1000]
 
 
@@ -846,4 +853,5 @@ def test_a_copy_whose_references_have_lost_their_zeros_is_known(office: Office) 
     office.path = office.path.with_name("copy.csv")
 
     assert office.pay(HEADER + "firm,ann,100,EUR,4711\n") == 2
+    assert "shares payments with salaries.csv" in office.said
     assert office.has("ann") == [100]

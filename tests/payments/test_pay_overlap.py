@@ -124,6 +124,7 @@ def test_a_copy_under_the_same_run_is_asked_about(office):
     pay(office, "wages", bills(1, 4, "Decmber"), "--run", "12")
 
     assert pay(office, "copy", bills(1, 4, "December"), "--run", "12") == 2
+    assert "shares payments with wages.csv" in office.said
 
 
 def test_a_version_is_compared_with_the_other_runs_of_its_name(office):
@@ -188,6 +189,7 @@ def test_a_refused_line_that_is_paid_in_another_file_is_not_retried(office):
     office.fund()
 
     assert [pay(office, "refused", "poor,bob,4,EUR,\n"), pay(office, "whole", None, "--retry-refused")] == [0, 2]
+    assert "shares payments with refused.csv" in office.said
     assert paid(office) == [1, 2, 3, 4]
 
 
@@ -237,3 +239,4 @@ def test_a_trial_line_whose_id_has_lost_its_zeros_is_found_in_a_long_file(office
     office.path = office.path.with_name("whole.csv")
 
     assert office.pay(HEADER[:-1] + ",id\n" + bills(1, 500, ",{}")) == 2
+    assert "was made with the id 002" in office.said

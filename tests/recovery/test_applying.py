@@ -14,6 +14,7 @@ from raftpay.operations import LostEvents, Operations, Role
 from raftpay.recovery.backups import Backups
 from raftpay.recovery.stores.store import FolderStore
 from raftpay.service.callers import known_client
+from tests.cli.usage import assert_usage_error
 from tests.node.cluster import STEADY, backup_to, run_scenario, until
 from tests.node.conftest import make_config, run_cluster  # noqa: F401
 from tests.node.test_calls import Collected
@@ -47,13 +48,16 @@ def recover(addresses, disks):
     assert ["raftpay open" in early.stderr for early in (apply("--yes"), run("admit", "--yes"))] == [True, True]
     assert run("open", "--yes").exit_code == run("account", "freeze", "b").exit_code == 0
     # Unconfirmed, and mistyped.
-    assert [apply(*words).exit_code for words in ([], ["--yes", "--skip=x"], ["--yes", "--mistake=x"])] == [2, 2, 2]
+    assert_usage_error(apply(), "run it again with --yes")
+    assert_usage_error(apply("--yes", "--skip=x"), "--skip x matches nothing")
+    assert_usage_error(apply("--yes", "--mistake=x"), "--mistake x")
 
     stopped = apply("--yes", "--json")
     assert (stopped.exit_code, json.loads(stopped.stdout)["brought_back"]) == (1, missing[:-1])
     assert "credit_account_frozen" in json.loads(stopped.stdout)["left"][0]["why"]
     assert run("account", "unfreeze", "b").exit_code == apply("--yes").exit_code == apply().exit_code == 0
-    assert [run("admit", *words).exit_code for words in ([], ["--yes"], ["--yes"])] == [2, 0, 6]
+    assert_usage_error(run("admit"), "run it again with --yes")
+    assert [run("admit", "--yes").exit_code for _ in range(2)] == [0, 6]
     with Client(addresses) as client:
         repeated = [outcome.result.wire_name for outcome in client.create_transfers(LOST)]
         assert (repeated, client.units()) == (["id_already_failed", "exists", "exists", "exists"], {"USDC": 6})

@@ -33,6 +33,7 @@ from raftpay.storage.hard_state import HardStateFile
 from raftpay.storage.journal import Entry
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
+from tests.cli.usage import assert_usage_error
 from tests.replica.test_replay import CLUSTER, LAST, SIZES, SNAPSHOT_AT, commands, node
 
 FOUNDING = 7
@@ -553,7 +554,8 @@ def test_a_backup_that_fails_does_not_set_the_key_of_the_target(tmp_path: Path, 
 
     done = CliRunner().invoke(root, ["backup", "now", "--config", str(config), "--to", target.as_uri()])
 
-    assert (done.exit_code, list(target.iterdir())) == (ExitCode.USAGE, [])
+    assert_usage_error(done, "Run this where a node runs")
+    assert list(target.iterdir()) == []
 
 
 def test_a_copy_gets_a_folder_and_a_cluster_file_of_its_own(
@@ -564,14 +566,14 @@ def test_a_copy_gets_a_folder_and_a_cluster_file_of_its_own(
         config.write(f'[backup]\ntarget = "{target.as_uri()}"\n')
     into = ["--into", str(tmp_path / "copy")]
 
-    assert command("restore", *into).exit_code == ExitCode.USAGE
+    assert_usage_error(command("restore", *into), "add --copy")
     made = command("restore", "--copy", *into)
 
     assert (made.exit_code, "raftpay up --data" in made.stderr) == (ExitCode.OK, True), made.output
     copy = load(tmp_path / "copy/cluster.toml")
     assert (copy.backup, read_identity(copy.node("n1").data)) == (None, (CLUSTER, "n1"))
     assert not (tmp_path / "n1").exists()
-    assert command("restore", "--copy", *into).exit_code == ExitCode.USAGE
+    assert_usage_error(command("restore", "--copy", *into), "has a cluster already")
 
 
 def test_a_restore_names_the_cluster_that_it_replaces_and_does_not_advise_to_repeat_a_mistake(

@@ -222,7 +222,7 @@ def restore(make_nodes: MakeNodes, target: str) -> Nodes:
 
 @pytest.mark.parametrize("release", latest_in_ci([release for release in PUBLISHED if release.rolls]), ids=str)
 def test_a_cluster_is_upgraded_node_by_node_under_load(
-    release: Release, code_of: CodeOf, make_nodes: MakeNodes, target: str
+    capsys, release: Release, code_of: CodeOf, make_nodes: MakeNodes, target: str
 ) -> None:
     old, nodes = code_of(release), make_nodes("ledger", f'[backup]\ntarget = "{target}"\n')
     folder = nodes.directory
@@ -257,7 +257,9 @@ def test_a_cluster_is_upgraded_node_by_node_under_load(
             )
             nodes.wait(lambda: credited(nodes, "till") > before or None, DEADLINE_S, "nobody pays", pause_s=0.2)  # noqa: B023 - called at once
         if release.hold:
-            assert [command(nodes, f"upgrade finish {flag}") for flag in ("", "--yes")] == [2, 0]
+            assert command(nodes, "upgrade finish") == 2
+            assert "run it again with --yes" in capsys.readouterr().err
+            assert command(nodes, "upgrade finish --yes") == 0
             assert [command(nodes, line) for line in ("unit set USDC 6", "check", "upgrade finish")] == [0, 0, 6]
     finally:
         (count,) = finish(payer)

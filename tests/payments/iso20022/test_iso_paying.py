@@ -111,6 +111,7 @@ def test_a_refusal_is_final_and_keeps_its_reason(office):
     assert "--retry-refused" not in office.said
     for option in (["--retry-refused"], ["--run", "x"], ["--rest", "1"], ["--skip-malformed"]):
         assert office.pay(order, *option) == 2
+        assert "for tables" in office.said
     assert office.received() == 1000
 
 
@@ -343,6 +344,7 @@ def test_a_unit_that_camt_cannot_express_is_refused_before_any_output(office):
         client.create_account(Account("points", "POINTS"))
 
     assert (office.run("statement", "points", "--format", "camt.053"), office.out) == (2, "")
+    assert "needs a currency of three letters" in office.said
 
 
 def test_a_csv_statement_adds_up_and_keeps_text_as_text(office):
