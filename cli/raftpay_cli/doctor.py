@@ -124,7 +124,7 @@ def _earlier(nodes: Sequence[Observed], time_s: float) -> Diagnosis:
         raise ConfigError("--ago: no node has sent indicators. Start the nodes; older releases keep none")
     if time_s < oldest_s + FRESH_S:
         raise ConfigError(
-            f"--ago: the indicators reach back {time.time() - oldest_s - FRESH_S:.0f} seconds, no further"
+            f"--ago: the indicators reach back {max(0, time.time() - oldest_s - FRESH_S):.0f} seconds, no further"
         )
     diagnosis = in_hindsight(nodes, time_s, time.time())
     return msgspec.structs.replace(diagnosis, summary=f"At {_clock(time_s)}: {diagnosis.summary}")
