@@ -5,6 +5,8 @@ import os
 import signal
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -36,6 +38,12 @@ def pytest_xdist_auto_num_workers() -> int:
     return (os.cpu_count() or 2) * 3 // 2
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """The modules that share a cluster run last, because even an idle one takes processor time from the others."""
+    sharing = {item.path for item in items if "shared_cluster" in item.fixturenames}
+    items.sort(key=lambda item: item.path in sharing)
+
+
 def pytest_collection_finish() -> None:
     """A garbage collection that walks all modules and tests stops this process's nodes for longer than a deadline."""
     gc.collect()
@@ -57,17 +65,39 @@ def scripted_s3(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedS3]:
         yield server
 
 
-@pytest.fixture(scope="module")
-def cluster(processes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """A cluster of three processes, for all tests of a module."""
-    running = LocalCluster(tmp_path_factory.mktemp("cluster") / "data", settings=QUICK)
-    try:
-        running.start()
+@contextmanager
+def running_cluster(folder: Path) -> Iterator[LocalCluster]:
+    with LocalCluster(folder / "data", settings=QUICK) as running:
         running.wait_ready()
         yield running
-    finally:
         # How nodes stop is a test of its own.
         running.kill_all()
+
+
+@pytest.fixture(scope="session")
+def shared_cluster(processes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    def refuse(*_args, **_options):
+        pytest.fail("Other tests share this cluster. Use the fixture `own_cluster` to disturb nodes.")
+
+    with running_cluster(tmp_path_factory.mktemp("cluster")) as running:
+        running.kill = running.pause = running.stop_node = running.slow = refuse
+        yield running
+
+
+@pytest.fixture(scope="module")
+def cluster(shared_cluster: LocalCluster) -> LocalCluster:
+    """Three processes that all tests of a worker share. Use ids that no other test does."""
+    return shared_cluster
+
+
+@pytest.fixture(scope="module")
+def own_cluster(processes, tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    """A cluster for one module, whose tests disturb nodes, change ledger-wide settings, or need an empty ledger.
+
+    With `cluster = own_cluster` in a module, fixtures such as `web` use this one too.
+    """
+    with running_cluster(tmp_path_factory.mktemp("cluster")) as running:
+        yield running
 
 
 @pytest.fixture

@@ -26,9 +26,12 @@ from raftpay.local.cluster import LocalCluster
 from raftpay.relay import endpoints
 from raftpay_cli.command import ShortGroup
 from raftpay_cli.root import root
+from tests.conftest import own_cluster
 from tests.payments.scripted_node import Fate, ScriptedNode
 from tests.reference.cli import ENVIRONMENT
 from tests.reference.pages import GENERATORS, generated
+
+cluster = own_cluster
 
 ROOT: Final = Path(__file__).resolve().parent.parent
 PAGES: Final = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]

@@ -35,9 +35,12 @@ from raftpay.local.ports import free_ports
 from raftpay.ops.members import ClusterView
 from raftpay.recovery.backups import open_backups
 from raftpay_cli.root import root
+from tests.conftest import own_cluster
 from tests.gateway.web import in_thread
 from tests.node.cluster import STEADY, Cluster, backup_to, cluster_text, run_scenario, until
 from tests.node.test_epochs import running
+
+cluster = own_cluster
 
 pytestmark = pytest.mark.long
 

@@ -14,6 +14,9 @@ from tests.app.entrances import by_client, run
 from tests.app.test_entrances import CASES, entered
 from tests.cli.test_ledger_commands import raftpay
 from tests.cli.usage import assert_usage_error
+from tests.conftest import own_cluster
+
+cluster = own_cluster
 
 pytestmark = pytest.mark.long
 _numbers = itertools.count()

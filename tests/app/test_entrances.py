@@ -8,7 +8,10 @@ from msgspec.structs import replace
 
 from raftpay import AccountQuery
 from tests.app.entrances import BULK, ENTRANCES, by_client, can_express, http_lines, is_account, statements
+from tests.conftest import own_cluster
 from tests.payments.thread_worker import workers_on_threads
+
+cluster = own_cluster
 
 pytestmark = pytest.mark.long
 _numbers = itertools.count()

@@ -15,6 +15,9 @@ from raftpay.times import parse_time
 from raftpay_cli.transaction import load
 from tests.app.entrances import json_file, run
 from tests.cli.test_ledger_commands import answer, raftpay
+from tests.conftest import own_cluster
+
+cluster = own_cluster
 
 ZONES = ("Pacific/Auckland", "Europe/Paris", "UTC", "-05:00")
 

@@ -13,6 +13,9 @@ from raftpay.ledger.internal import FILES, RUNS
 from raftpay.payments.iso20022.camt import camt_head
 from raftpay.times import parse_time
 from tests.cli.test_ledger_commands import answer, raftpay
+from tests.conftest import own_cluster
+
+cluster = own_cluster
 
 MARCH = date(2024, 3, 31)
 QUERY, WORDS = "from=2024-03-01&to=2024-03-31&by=value", ("--from=2024-03-01", "--to=2024-03-31", "--by=value")

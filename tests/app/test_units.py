@@ -12,8 +12,11 @@ from raftpay.operations import Role
 from raftpay.recovery.reconcile.reconciling import LostFiles, reconcile
 from tests.app.entrances import run
 from tests.cli.test_ledger_commands import answer, open_account, raftpay
+from tests.conftest import own_cluster
 from tests.node.cluster import run_scenario
 from tests.payments.iso20022.test_iso_paying import level, running
+
+cluster = own_cluster
 
 
 def five(code, *options):

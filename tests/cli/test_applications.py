@@ -20,18 +20,21 @@ def events(*words):
 
 def test_a_transaction_is_made_once_found_by_its_metadata_and_reversed():
     ann, shop, yen, bank = open_account(), open_account(), open_account("JPY"), open_account("JPY")
-    words = ["transaction", "create", "--id", "sale", "--leg", ann, shop, "9.50", "--leg", bank, yen, "120"]
+    words = ["transaction", "create", "--id", "cli-sale", "--leg", ann, shop, "9.50", "--leg", bank, yen, "120"]
     words += ["--min", ann, "-10.00", "--metadata", "order=17=a"]
 
     made, again = answer(*words), answer(*words)
 
     assert (made["result"], again["result"], made["balances"]) == ("created", "exists", again["balances"])
     assert [leg["amount"] for leg in made["legs"]] == [950, 120]
-    assert "-9.50 EUR" in raftpay("transaction", "show", "sale").stdout
-    assert "raftpay transaction show" in raftpay("transfer", "show", "sale").stderr
-    assert [one["id"] for one in answer("search", "--metadata", "order=17=a")["transfers"]] == ["sale/1", "sale/0"]
-    assert answer("transaction", "reverse", "sale", "--id", "undo")["balances"][shop]["debits_posted"] == 950
-    assert answer("transaction", "show", "undo")["reverses"] == "sale"
+    assert "-9.50 EUR" in raftpay("transaction", "show", "cli-sale").stdout
+    assert "raftpay transaction show" in raftpay("transfer", "show", "cli-sale").stderr
+    assert [one["id"] for one in answer("search", "--metadata", "order=17=a")["transfers"]] == [
+        "cli-sale/1",
+        "cli-sale/0",
+    ]
+    assert answer("transaction", "reverse", "cli-sale", "--id", "cli-undo")["balances"][shop]["debits_posted"] == 950
+    assert answer("transaction", "show", "cli-undo")["reverses"] == "cli-sale"
 
 
 def test_a_retry_is_told_why_it_was_refused():

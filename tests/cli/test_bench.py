@@ -20,7 +20,10 @@ from raftpay.gateway.gateway import Options
 from raftpay.local.cluster import LocalCluster
 from raftpay_cli.exits import ExitCode
 from tests.cli.test_root import raftpay
+from tests.conftest import own_cluster
 from tests.gateway.web import in_thread
+
+cluster = own_cluster
 
 SMALL = ("--seconds", "0.3", "--accounts", "20", "--payers", "4", "--batch", "50")
 

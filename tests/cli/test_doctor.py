@@ -13,6 +13,9 @@ from raftpay.local.sickness import Sickness
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.root import root
 from tests.cli.usage import assert_usage_error
+from tests.conftest import own_cluster
+
+cluster = own_cluster
 
 PATIENCE_S = 90.0
 
@@ -88,7 +91,10 @@ def test_a_bundle_has_indicators_but_no_payment_or_path_and_replaces_no_file(clu
     ],
 )
 def test_what_cannot_be_answered_is_a_usage_error(raftpay, words, message):
-    assert_usage_error(raftpay("doctor", *words.split()), message)
+    refused = raftpay("doctor", *words.split())
+
+    assert_usage_error(refused, message)
+    assert "reach back -" not in refused.stderr
 
 
 def test_watching_prints_a_line_at_once_and_ends_with_ctrl_c(cluster):

@@ -43,20 +43,20 @@ def test_available_is_the_largest_transfer_that_the_limit_allows(cluster: LocalC
     with Client(cluster.addresses, deadline_s=60) as client:
         wallet = Account("wallet", "EUR", flags=AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, overdraft_limit=50)
         cash = Account("cash", "EUR", flags=AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
-        assert client.create_accounts([wallet, cash, Account("bank", "EUR")])
+        assert client.create_accounts([wallet, cash, Account("unlimited", "EUR")])
         assert pay("cash", "wallet", 100)
         assert pay("wallet", "cash", 30, TransferFlag.PENDING)
         assert pay("cash", "wallet", 7, TransferFlag.PENDING)
 
-        records = client.lookup_accounts(["wallet", "cash", "bank"])
+        records = client.lookup_accounts(["wallet", "cash", "unlimited"])
         client.operate(OperatorAction.FREEZE, "wallet")
         frozen = client.lookup_accounts(["wallet"])[0]
         client.operate(OperatorAction.UNFREEZE, "wallet")
 
         assert [(one.balance, one.available) for one in records] == [(100, 120), (-100, 70), (0, None)]
         assert (frozen.balance, frozen.available) == (100, 0)
-        assert [pay("wallet", "bank", amount) for amount in (121, 120)] == [False, True]
-        assert [pay("bank", "cash", amount) for amount in (71, 70)] == [False, True]
+        assert [pay("wallet", "unlimited", amount) for amount in (121, 120)] == [False, True]
+        assert [pay("unlimited", "cash", amount) for amount in (71, 70)] == [False, True]
 
 
 def test_iterators_return_every_item_in_both_clients(cluster: LocalCluster) -> None:

@@ -9,6 +9,9 @@ from raftpay.drills.judge import Verdict, judge
 from raftpay.drills.payers import ACCOUNTS, Payers
 from raftpay.ledger import Account, Transfer
 from raftpay.local.cluster import LocalCluster
+from tests.conftest import own_cluster
+
+cluster = own_cluster
 
 
 @pytest.fixture(scope="module")

@@ -8,6 +8,9 @@ from raftpay.drills.picture.timeline import Span, pace
 from raftpay.drills.watch import Count, Watch
 from raftpay.ledger import Transfer
 from raftpay.local.cluster import LocalCluster
+from tests.conftest import own_cluster
+
+cluster = own_cluster
 
 
 def test_payments_under_way_are_neither_lost_nor_doubled(cluster: LocalCluster) -> None:

@@ -31,6 +31,7 @@ from raftpay.service.requests import build_command, check_act
 from raftpay.storage.directory import DataDirectory
 from raftpay_cli.root import run
 from tests.cli.test_status import status
+from tests.conftest import own_cluster
 from tests.export import killed
 from tests.export.ledgers import (
     CLUSTER,
@@ -50,6 +51,8 @@ from tests.export.ledgers import (
     node,
     table,
 )
+
+cluster = own_cluster
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 

@@ -2,7 +2,10 @@
 
 import asyncio
 
+from tests.conftest import own_cluster
 from tests.faults.changes import run
+
+cluster = own_cluster
 
 
 def test_a_reader_rebuilds_every_account_while_leaders_are_killed(cluster):

@@ -290,7 +290,9 @@ def test_a_statement_that_does_not_add_up_is_cut_off(web, accounts, monkeypatch,
     with contextlib.suppress(ConnectionError):
         received = web.raw(f"GET /v1/accounts/{accounts[0]}/camt053 HTTP/1.0\r\n\r\n".encode())
 
-    assert (b"</Document>" in received, b"problem+json" in received, caplog.text) == (False, False, "")
+    # HTTP/1.0 looks like a proxy. The gateway warns of that unless it has just done so for another test.
+    logged = [message for message in caplog.messages if not message.startswith("NO AUTHENTICATION")]
+    assert (b"</Document>" in received, b"problem+json" in received, logged) == (False, False, [])
 
 
 def test_an_iso_20022_message_is_paid_once_and_answered(web):

@@ -16,10 +16,13 @@ from raftpay.gateway.gateway import Options
 from raftpay.local.ports import free_ports
 from raftpay.operations import OfRelay, Operations, RelayAct, Role
 from raftpay.operations.relays import RelayProgress, RelayReport
+from tests.conftest import own_cluster
 from tests.gateway.browser import Browser, raftpay_up
 from tests.gateway.card_business import fill
 from tests.gateway.web import in_thread
 from tests.test_planted_faults import with_money_from_nowhere
+
+cluster = own_cluster
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 

@@ -7,7 +7,10 @@ from raftpay import Account, AsyncClient, Transfer
 from raftpay.client.connection import Connection
 from raftpay.gateway import feeds
 from raftpay.gateway.feeds import Feeds
+from tests.conftest import own_cluster
 from tests.node.cluster import run_scenario
+
+cluster = own_cluster
 
 
 async def read(shared, client, after, count, *, is_slow=False):

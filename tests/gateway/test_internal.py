@@ -12,7 +12,10 @@ from msgspec.structs import replace
 from raftpay import Account, AsyncClient, Client, Transaction, Transfer, TransferFlag
 from raftpay.app.events import Encoder
 from raftpay.ledger.internal import BENCH, FILES, RUNS
+from tests.conftest import own_cluster
 from tests.recovery.test_reconciling import raftpay
+
+cluster = own_cluster
 
 # Real money, whatever the accounts are called.
 A, B = f"{BENCH}a", f"{BENCH}b"

@@ -10,8 +10,11 @@ from pathlib import Path
 import pytest
 
 from raftpay.local.ports import free_ports
+from tests.conftest import own_cluster
 from tests.gateway import kills
 from tests.gateway.web import Http, certify, in_process
+
+cluster = own_cluster
 
 
 @pytest.mark.long

@@ -83,11 +83,13 @@ def test_absolute_form_if_match_and_a_long_header(web, accounts):
 
 def test_a_leg_is_found_although_its_slash_was_decoded_but_no_id_is_made_so(web, accounts):
     leg = {"debit_account": accounts[0], "credit_account": accounts[1], "amount": "5"}
-    web.make("/v1/transactions/sale", legs=[leg])
+    web.make("/v1/transactions/slashed", legs=[leg])
 
-    assert web.get("/v1/transfers/sale/0") == web.get("/v1/transfers/sale%2F0")
-    assert web("POST", "/v1/transfers/sale/0/reverse", {}, Idempotency_Key="back")["target_id"] == "sale/0"
-    assert web("PUT", "/v1/transfers/sale/1", leg).status == 404
+    assert web.get("/v1/transfers/slashed/0") == web.get("/v1/transfers/slashed%2F0")
+    assert (
+        web("POST", "/v1/transfers/slashed/0/reverse", {}, Idempotency_Key="slashed-back")["target_id"] == "slashed/0"
+    )
+    assert web("PUT", "/v1/transfers/slashed/1", leg).status == 404
 
 
 def test_a_long_poll_ends_before_a_proxy_gives_up(cluster):

@@ -24,11 +24,11 @@ END_S = 10.0
 
 
 @pytest.fixture
-def cluster(cluster: LocalCluster) -> LocalCluster:
+def cluster(own_cluster: LocalCluster) -> LocalCluster:
     """All its nodes run, whatever the test before has done to them."""
-    cluster.start()
-    cluster.wait_ready(timeout_s=READY_S)
-    return cluster
+    own_cluster.start()
+    own_cluster.wait_ready(timeout_s=READY_S)
+    return own_cluster
 
 
 def is_alive(pid: int) -> bool:

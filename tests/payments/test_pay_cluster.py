@@ -13,6 +13,9 @@ from raftpay.local.cluster import LocalCluster
 from raftpay.payments import Acknowledgement, Noun, PayOptions, PayRun, Summary, check_file, pay_file
 from raftpay.payments.register import CURRENCY
 from raftpay.payments.sample import Sample, SampleOptions, write_sample
+from tests.conftest import own_cluster
+
+cluster = own_cluster
 
 WAIT_S = 30.0
 PAYMENTS = 4000

@@ -14,7 +14,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftpay import Account, AsyncClient, Transfer
 from raftpay.local.ports import free_ports
+from tests.conftest import own_cluster
 from tests.relay.neighbours import Brokers, Receiver, configured, until
+
+cluster = own_cluster
 
 pytestmark = pytest.mark.usefixtures("outside_programs")
 ROUNDS, ACCOUNTS = int(os.environ.get("RELAY_KILL_ROUNDS", "1")), [f"a{number}" for number in range(20)]

@@ -15,8 +15,11 @@ from raftpay.relay import endpoints
 from raftpay.relay.relay import relay
 from raftpay.times import timestamp_of
 from raftpay_cli.root import root
+from tests.conftest import own_cluster
 from tests.node.cluster import run_scenario
 from tests.relay.neighbours import SECRETS, Brokers, Receiver, pay, relaying, until
+
+cluster = own_cluster
 
 HOOK = '[webhook.a]\nurl = "http://127.0.0.1:1/"\nsecret_file = "secret"\nafter = "start"\n'
 BUS = '[nats.a]\nurl = "nats://127.0.0.1:1"\nafter = "start"\n'

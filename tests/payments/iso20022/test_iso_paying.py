@@ -20,11 +20,14 @@ from raftpay.payments.iso20022 import pay_message, status
 from raftpay.payments.iso20022.camt import camt053
 from raftpay.payments.register import FILES, RUNS, note
 from raftpay_cli.root import run
+from tests.conftest import own_cluster
 from tests.node.cluster import run_scenario
 from tests.node.test_access import level, running
 from tests.payments.iso20022.messages import ANN, UETRS, Payment, pacs004, pacs008, pain001, statuses, valid
 from tests.payments.scripted_node import Fate, ScriptedNode
 from tests.payments.thread_worker import workers_on_threads
+
+cluster = own_cluster
 
 LIMITED = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 
