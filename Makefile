@@ -65,8 +65,11 @@ test: .venv .venv/test .venv/bytecode
 	$(BIN)/python -m pytest $(SPREAD) --tier fast $(ARGS)
 	@echo 'That was the first of three tiers. CONTRIBUTING.md says when to run `.ci/run` and `make test-all`.'
 
-test-medium test-long: test-%: .venv .venv/programs
-	$(BIN)/python -m pytest $(SPREAD) --tier $* --durations=20 $(ARGS)
+test-medium: .venv .venv/programs
+	$(BIN)/python -m pytest $(SPREAD) --tier medium --durations=20 $(ARGS)
+
+test-long: .venv .venv/programs
+	$(BIN)/python -m pytest $(SPREAD) --tier long --durations=20 $(ARGS)
 
 test-all: .venv .venv/programs
 	$(BIN)/python -m pytest $(SPREAD) $(ARGS)

@@ -278,7 +278,7 @@ def fill_target(sites):
     assert any("507" in member.life.node.shipping.problem for member in sites.run.members)
 
 
-def test_a_target_that_is_full_for_a_log_block_holds_the_standby_back_until_the_log_goes_on():
+def test_a_target_that_is_full_for_a_log_block_holds_the_standby_back_until_the_log_goes_on(simulator):
     with two_sites() as sites:
         fill_target(sites)
         assert sites.until(lambda: "free some space" in sites.status().following.arming.held_back, LONG_S)
@@ -292,7 +292,7 @@ def test_a_target_that_is_full_for_a_log_block_holds_the_standby_back_until_the_
         assert not sites.has_decided()
 
 
-def test_without_the_large_probe_a_full_target_loses_acknowledged_writes():
+def test_without_the_large_probe_a_full_target_loses_acknowledged_writes(simulator):
     with taken_out([NO_LARGE_PROBE]), two_sites() as sites:
         fill_target(sites)
 
@@ -300,7 +300,7 @@ def test_without_the_large_probe_a_full_target_loses_acknowledged_writes():
         assert sites.leader.life.replica.ledger.account_count < 40
 
 
-def test_a_whole_silence_follows_once_a_full_target_has_room():
+def test_a_whole_silence_follows_once_a_full_target_has_room(simulator):
     with two_sites() as sites:
         sites.lose()
         sites.cuts[EVERYONE] = Weather.FULL
@@ -324,7 +324,7 @@ def test_a_slow_target_does_not_hold_the_standby_back(step_s, monkeypatch):
         assert sites.until(sites.has_decided, 90.0)
 
 
-def test_a_target_that_keeps_failing_is_reported_also_between_the_failures():
+def test_a_target_that_keeps_failing_is_reported_also_between_the_failures(simulator):
     with two_sites() as sites:
         sites.lose()
         for _ in range(4):
@@ -334,7 +334,7 @@ def test_a_target_that_keeps_failing_is_reported_also_between_the_failures():
         assert "slow or failing" in sites.status().following.arming.held_back
 
 
-def test_the_standby_writes_few_probes_while_log_entries_arrive():
+def test_the_standby_writes_few_probes_while_log_entries_arrive(simulator):
     async def write(client):
         for number in range(40):
             await client.create_accounts([Account(f"b{number}", "EUR")])

@@ -60,7 +60,7 @@ def write_to_a_replaced_site(kind):
 
 
 @pytest.mark.parametrize("kind", Suspend)
-def test_a_lease_ends_during_a_suspend(kind):
+def test_a_lease_ends_during_a_suspend(simulator, kind):
     assert "its lease has ended" in write_to_a_replaced_site(kind)
     with taken_out(WITHOUT_SAFEGUARD[kind]), pytest.raises(ViolationError, match="never two ledgers"):
         write_to_a_replaced_site(kind)
@@ -90,13 +90,13 @@ def read_from_a_resumed_follower():
     return found
 
 
-def test_the_maximum_age_of_a_read_includes_a_suspend():
+def test_the_maximum_age_of_a_read_includes_a_suspend(simulator):
     assert read_from_a_resumed_follower().count(None) == 1
     with taken_out([NO_WALL_CLOCK]), pytest.raises(ViolationError, match="linearizability"):
         read_from_a_resumed_follower()
 
 
-def test_a_standby_counts_the_silence_again_after_a_suspend():
+def test_a_standby_counts_the_silence_again_after_a_suspend(simulator):
     with two_sites() as sites:
         sites.lose()
         assert sites.until(lambda: sites.status().following.arming.silent_s > SILENCE_S / 2)
@@ -110,7 +110,7 @@ def test_a_standby_counts_the_silence_again_after_a_suspend():
         assert sites.until(sites.has_decided)
 
 
-def test_a_step_of_the_wall_clocks_does_not_shorten_the_wait_for_the_lease():
+def test_a_step_of_the_wall_clocks_does_not_shorten_the_wait_for_the_lease(simulator):
     with two_sites() as sites:
         sites.lose()
         assert sites.until(lambda: sites.leader.life.node.following._claimed_s)
