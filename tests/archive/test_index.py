@@ -33,6 +33,8 @@ from raftpay.storage.sim_disk import PowerLossError, SimDisk, SimFile
 from tests.archive.histories import PLAIN, HistoryMaker, run
 from tests.archive.test_history import STEADY, EagerArchive, SideBySide, check_ids, check_rows
 
+pytestmark = pytest.mark.medium
+
 TEXTS = st.text('ab7":,\\\n\0ß🪙', max_size=16)
 compiled = pytest.mark.skipif(not native.IS_COMPILED, reason="compares the compiled code with Python")
 
@@ -364,7 +366,6 @@ def test_a_start_with_one_run_lost_and_a_later_one_damaged_goes_on(monkeypatch):
     assert [len(one.segments) for one in pair.archive.index.runs] == [2, 1]
 
 
-@pytest.mark.medium
 def test_power_may_fail_at_every_operation_of_a_merge():
     for moment in range(1000):
         pair = SideBySide(Random(3))

@@ -26,6 +26,8 @@ from raftpay.storage.disk import RealDisk
 from tests.archive.histories import STORE, run
 from tests.ledger import recording
 
+pytestmark = pytest.mark.medium
+
 CLUSTER = "pay-1"
 PENDING, POST = TransferFlag.PENDING, TransferFlag.POST_PENDING
 

@@ -15,6 +15,8 @@ from raftpay.errors import CorruptionError
 from raftpay.ledger.row import joined_texts
 from tests.archive.histories import STORE, HistoryMaker
 
+pytestmark = pytest.mark.medium
+
 TRANSFERS = tables_of(1)[0]
 ROWS = 2 * ROW_GROUP_ROWS + 77
 REFERENCES = ("", "", "rent", "Grüße\n\0", "🪙" * 140)
@@ -52,7 +54,6 @@ def query(folder: Path, text: str) -> list[tuple[Any, ...]]:
     return duckdb.connect(":memory:").execute(text.replace("FILE", f"'{folder}/rows.parquet'")).fetchall()
 
 
-@pytest.mark.medium
 def test_duckdb_reads_every_value(tmp_path: Path, columns: Columns) -> None:
     found = list(zip(*query(tmp_path, "SELECT * FROM read_parquet(FILE)"), strict=True))
 

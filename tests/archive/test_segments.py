@@ -203,6 +203,7 @@ def operations(rows: list[SegmentRows]) -> int:
     return disk.operations - before
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("seed", range(3))
 def test_power_may_fail_at_every_operation_of_sealing(seed: int) -> None:
     rows = segments(seed, 30, 30)

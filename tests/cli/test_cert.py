@@ -20,6 +20,8 @@ from raftpay_cli.root import root
 from raftpay_cli.settings import Settings
 from tests.cli.usage import assert_usage_error
 
+pytestmark = pytest.mark.medium
+
 THREE = ("--node", "n1=host1", "--node", "n2=10.0.0.2", "--node", "n3=fd00::3")
 
 

@@ -103,6 +103,7 @@ def test_balances_that_do_not_follow_from_the_transfers_are_refused() -> None:
         Ledger().load(image.chunks())()
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize(
     ("contradict", "complaint"),
     [

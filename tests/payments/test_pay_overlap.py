@@ -14,6 +14,8 @@ from tests.payments import test_pay_meaning
 from tests.payments.scripted_node import Fate
 from tests.payments.test_pay_meaning import DAY_NS, HEADER
 
+pytestmark = pytest.mark.medium
+
 office = test_pay_meaning.office
 
 

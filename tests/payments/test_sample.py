@@ -14,6 +14,8 @@ from raftpay.payments import Noun, PayOptions, check_file
 from raftpay.payments.forms import AccountForm, PaymentForm
 from raftpay.payments.sample import CARD, REFUND, RENT, SALARY, Sample, SampleOptions, write_sample
 
+pytestmark = pytest.mark.medium
+
 SMALL = SampleOptions(accounts=200, payments=3000, seed=7)
 
 

@@ -820,6 +820,7 @@ def test_7_a_leader_without_a_snapshot_asks_once_a_heartbeat_and_no_more(lab: La
     assert sent <= 12
 
 
+@pytest.mark.medium
 @pytest.mark.parametrize("moment", range(0, 40, 2))
 def test_7_power_may_fail_at_every_operation_of_an_install(moment: int) -> None:
     with simulated_clock() as clock:

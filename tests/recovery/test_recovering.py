@@ -33,6 +33,8 @@ from raftpay_cli.root import root
 from tests.conftest import QUICK
 from tests.replica.test_replay import CLUSTER, LAST, OPTIONS, SIZES, node
 
+pytestmark = pytest.mark.medium
+
 
 def raftpay(*words: str) -> Result:
     return CliRunner().invoke(root, list(words))

@@ -4,6 +4,7 @@ import dataclasses
 import json
 from contextlib import closing
 
+import pytest
 from msgspec.structs import replace
 
 from raftpay.ledger import CreateAccounts
@@ -16,6 +17,8 @@ from raftpay.storage.hard_state import draw_incarnation
 from tests.recovery.test_reconciling import SIZES, raftpay
 from tests.recovery.test_replaying import ACCOUNTS, OTHER, PAID, send
 from tests.replica.test_replay import CLUSTER, node
+
+pytestmark = pytest.mark.medium
 
 
 def voters(count=1):

@@ -10,6 +10,8 @@ from raftpay.storage.sim_disk import PowerLossError, SimDisk
 from tests.raft.lab import Clock, Lab, simulated_clock
 from tests.storage.twin import TINY
 
+pytestmark = pytest.mark.medium
+
 
 class SteppingClock(Clock):
     """Each reading finds it later by step_s: a process that is held up between any two readings."""
