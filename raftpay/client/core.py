@@ -143,10 +143,6 @@ class Core:
         else:
             session.finalizer()
 
-    @property
-    def _uses_token(self) -> bool:
-        return self._secure is not None and bool(self._secure().token)
-
     def _deadline(self, deadline_s: float | None) -> float:
         return self._deadline_s if deadline_s is None else deadline_s
 

@@ -4,8 +4,7 @@
 2. After a loss, `ledger.rewound` comes before any other event. That holds even if the position has survived: the
    receiver may have got further from a relay that was lost too.
 3. An endpoint whose receiver is not known to handle that event stops instead.
-4. With `after = "start"`, deleting the folder on the host that sent last begins again. A relay on another host is
-   taking over, and a token has been granted the right to rely on the cluster's position. Those go on, with a warning.
+4. The position that the cluster keeps outranks `after`, even in a new folder. A warning says how to get earlier events.
 """
 
 import asyncio
@@ -23,7 +22,7 @@ from raftpay.errors import ClientError, ConfigError, CursorLost, NotCommitted, O
 from raftpay.ledger import ChangePage
 from raftpay.ledger.cursors import lineage_of, order_of
 from raftpay.log import log_line
-from raftpay.operations.relays import RelayOrders, RelayProgress, RelayRecord
+from raftpay.operations.relays import RelayOrders
 from raftpay.relay.delivery import PAUSE_S_FIRST, Delivery, Sender
 from raftpay.relay.endpoints import Endpoint
 from raftpay.relay.events import Event, cursor_before
@@ -140,26 +139,18 @@ class Follower:
             is_new = not position.progress.cursor
             position.follow(record)
             if is_new and self._endpoint.after not in ("end", record.progress.cursor):
-                self._begin_again_or_warn(record)
+                self._warn_of_earlier_events()
             if record.is_held and not position.is_mine:
                 self._become("standing by", sender=record.holder)
             else:
                 position.hurry()
 
-    def _begin_again_or_warn(self, record: RelayRecord) -> None:
-        """The folder has no position and `after` asks for old events, but the cluster has a position (rule 4)."""
-        position, after = self.position, self._endpoint.after
-        is_free = position.is_mine or not record.is_held
-        if after == "start" and is_free and position.is_on_host_of(record) and not self._source.client._uses_token:
-            position.progress = RelayProgress(after, record.progress.lineage, record.progress.replayed)
-            position.is_edited = True
-            message = "sending all events again, because `after` is start and this host no longer has its position"
-        else:
-            message = (
-                "going on from the position that the cluster has kept, not from `after`. If the receiver lacks the "
-                f"earlier events, run `raftpay relay replay {self.name} --from 1970-01-01`"
-            )
-        log_line(_log, logging.WARNING, message, endpoint=self.name, kept=record.progress.cursor)
+    def _warn_of_earlier_events(self) -> None:
+        message = (
+            "earlier events are NOT sent again: going on from the position that the cluster has kept, not from "
+            f"`after`. If the receiver lacks them, run `raftpay relay replay {self.name} --from 1970-01-01`"
+        )
+        log_line(_log, logging.WARNING, message, endpoint=self.name, kept=self.position.progress.cursor)
 
     def _end_stop(self) -> None:
         """A 410 is tried once more; a Retry-After still holds."""

@@ -111,9 +111,6 @@ class Position:
         renewal_s = max(_RENEWAL_S_MIN, sending_time_s(self.reply) * _RENEWAL_SHARE)
         return self._now_s() - self._reported_at >= min(renewal_s, IDLE_REPORT_S if is_idle else REPORT_S)
 
-    def is_on_host_of(self, record: RelayRecord) -> bool:
-        return record.holder.partition("/")[0] == self._holder.partition("/")[0]
-
     def hurry(self) -> None:
         self._reported_at = -math.inf
 

@@ -82,20 +82,16 @@ def test_a_position_outlasts_its_host_its_token_and_a_change_of_the_file(tmp_pat
     run_scenario(scenario)
 
 
-@pytest.mark.parametrize(
-    ("host", "has_token", "begins_again"), [("first", False, True), ("other", False, False), ("first", True, False)]
-)
-def test_a_new_folder_begins_at_the_start_again_or_warns(tmp_path, monkeypatch, caplog, host, has_token, begins_again):
+def test_a_new_folder_goes_on_and_warns_of_the_earlier_events(tmp_path, caplog):
     async def scenario():
-        async with with_shop(tmp_path) as ledger, Receiver() as shop, await reader(ledger, "relay") as bearer:
-            for id_, name in (("t1", "first"), ("t2", host)):
-                monkeypatch.setattr("socket.gethostname", lambda name=name: name)
+        async with with_shop(tmp_path) as ledger, Receiver() as shop:
+            for id_ in ("t1", "t2"):
                 await pay(ledger.admin, id_)
-                async with relaying(bearer if has_token else ledger.admin, tmp_path / id_, shop.table()):
+                async with relaying(ledger.admin, tmp_path / id_, shop.table()):
                     await shop.wait(id_)
 
-            assert shop.ids == [*["funds", "t1"] * (1 + begins_again), "t2"]
-            assert ("sending all events again" if begins_again else "raftpay relay replay webhook.shop") in caplog.text
+            assert shop.ids == ["funds", "t1", "t2"]
+            assert caplog.text.count("raftpay relay replay webhook.shop") == 1
 
     run_scenario(scenario)
 
