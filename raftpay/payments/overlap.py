@@ -8,7 +8,8 @@ chance. A file is related to this one, and a person is asked, if:
 3. one match agrees in a telling reference: one with a digit, or one that no other line has.
 
 But two files are not related if their names have different dates, and the matching lines of each have its own date in
-their references. That is how a script pays the same wages every day.
+their references. That is how a script pays the same wages every day. This does not apply if the other file was
+interrupted, because a job that is rerun after midnight writes the same payments with a new date.
 
 Sketches select the related files. The ledger then says exactly what those have paid.
 """
@@ -166,6 +167,8 @@ class Comparison:
             if dates & their_dates or (line.key in shared and not dates & own_dates):
                 return False
         versions, is_dated = await self._recent.versions(other.run), False
+        if not (versions[-1].through_at or versions[-1].done_at):
+            return False
         tags = set(self._checked.sketch.count(shared)[1])
         # The ledger cannot show the lines that the other file has yet to pay, but its sketch shows identical ones.
         if not versions[-1].done_at and not tags.isdisjoint(other.sketch.count(shared)[1]):

@@ -115,10 +115,13 @@ def test_a_date_does_not_hide_a_copy(office, before, name, lines):
     assert "shares payments with 2026-03-02.csv" in office.said
 
 
-def test_the_next_day_leaves_an_interrupted_file_to_be_finished(office):
+def test_an_interrupted_job_that_is_rerun_after_midnight_is_asked_about(office):
     interrupt(office, "2026-03-02", MONDAY)
 
-    assert [pay(office, "2026-03-03", TUESDAY), pay(office, "2026-03-02")] == [0, 0]
+    assert pay(office, "2026-03-03", TUESDAY) == 2
+    assert "shares payments with 2026-03-02.csv" in office.said
+
+    assert [pay(office, "2026-03-02"), pay(office, "2026-03-03")] == [0, 0]
     assert paid(office) == [1, 1, 2, 2, 3, 3]
 
 
