@@ -6,7 +6,8 @@ from typing import Final
 
 import click
 
-from raftpay.errors import ConfigError, NotCommitted, StorageError
+from raftpay.client import Client
+from raftpay.errors import ClientError, ConfigError, NotCommitted, StorageError
 from raftpay.operations import PAUSE_REASON_LENGTH_MAX, PAUSE_S_MAX
 from raftpay_cli.command import Command, pass_settings
 from raftpay_cli.exits import ExitCode
@@ -15,6 +16,8 @@ from raftpay_cli.output import emit, say, second
 from raftpay_cli.settings import Settings
 
 _UNITS_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
+# The wait is short, because a standby may be about to take over from nodes that are stopped already.
+_CLOCK_WAIT_S: Final = 1.0
 
 
 @click.command(cls=Command)
@@ -27,7 +30,7 @@ def maintenance(settings: Settings, length: str | None, reason: str, end: bool) 
 
     The pause ends by itself, and a new one replaces it. Begin it before you stop nodes, with the file of the cluster
     that takes payments. It is recorded there, which requires the role admin, and in the backup target. If all nodes are
-    stopped already, only the standby is held back.
+    stopped already, only the standby is held back, and the time is counted from this machine's clock.
 
     \b
     raftpay maintenance --for 2h --reason "new kernel"
@@ -38,7 +41,7 @@ def maintenance(settings: Settings, length: str | None, reason: str, end: bool) 
     if len(reason) > PAUSE_REASON_LENGTH_MAX or not reason.isprintable():
         raise click.UsageError(f"--reason: expected one line of at most {PAUSE_REASON_LENGTH_MAX} characters")
     seconds = 0 if length is None else _seconds(length)
-    until_ns = seconds and time.time_ns() + seconds * 10**9
+    until_ns = seconds and _now_ns(settings) + seconds * 10**9
     in_target, problem = _tell_target(settings, until_ns)
     in_cluster = _tell_cluster(settings, seconds, reason, in_target=in_target)
     if problem:
@@ -57,6 +60,17 @@ def _seconds(text: str) -> int:
     if found is None or (seconds := int(found[1]) * _UNITS_S[found[2]]) > PAUSE_S_MAX:
         raise click.UsageError(f"--for: found {text!r}, expected a time such as 90s, 30m, 2h or 1d, at most 7d")
     return seconds
+
+
+def _now_ns(settings: Settings) -> int:
+    """Return the ledger's time, or this machine's if the cluster does not answer promptly."""
+    addresses = list(settings.named_addresses().values())
+    try:
+        with Client(addresses, deadline_s=_CLOCK_WAIT_S, certificate=settings.certificate()) as client:
+            return client.clock().time
+    except (ClientError, ConfigError):
+        say("The cluster did not tell its time, so the end of the pause is computed from this machine's clock.")
+        return time.time_ns()
 
 
 def _tell_target(settings: Settings, until_ns: int) -> tuple[bool, str]:

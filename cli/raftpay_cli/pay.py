@@ -194,6 +194,8 @@ def _options(settings: Settings, file: Path, noun: Noun, given: dict[str, Any]) 
 
 def _layout(given: dict[str, Any]) -> Layout:
     layout = read_profile(given["profile"]) if given["profile"] else Layout()
+    if given["profile"] and layout == Layout():
+        warn(f"the profile {given['profile']} changes no setting, so the defaults are used.")
     said = {name: given[name] for name in ("decimal", "encoding", "sheet", "complete", "hidden") if given[name]}
     said["ignore"] = (*layout.ignore, *given["ignore"])
     for name in ("map", "set"):

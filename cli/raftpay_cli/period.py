@@ -15,6 +15,7 @@ from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit
 from raftpay_cli.periods import as_options
+from raftpay_cli.repeats import warn
 from raftpay_cli.settings import Settings
 
 
@@ -72,14 +73,22 @@ def close(settings: Settings, day: str, confirm: str | None, mid_month: bool) ->
 def set_offset(settings: Settings, offset: str) -> int:
     """Let the ledger's days end at midnight of a fixed OFFSET from UTC, such as +01:00.
 
-    It decides the value date of transfers that have none, past ones too. Closing the first period fixes it. Needs the
-    role controller.
+    It decides the value date of transfers that have none, past ones too. Given value dates stay, so a past refund
+    may then count a day before its payment. Closing the first period fixes the offset. Needs the role controller.
     """
     if (found := re.fullmatch(r"([+-])([0-9]{2}):([0-5][0-9])", offset)) is None or offset[1:] > "14:00":
         raise click.BadParameter(f"found {offset!r}, expected -14:00 to +14:00, such as +01:00", param_hint="OFFSET")
     with open_client(settings, follows_switch=True) as client:
-        client.set_day_offset(int(f"{found[1]}1") * (60 * int(found[2]) + int(found[3])))
+        minutes = int(f"{found[1]}1") * (60 * int(found[2]) + int(found[3]))
+        before = client.period()
+        client.set_day_offset(minutes)
         settings.settle(f"Days end at midnight UTC{offset}.")
+        if minutes != before.offset_minutes:
+            warn(
+                "any past transfer without a value date may now count on another day. Given value dates stay, so a "
+                "refund may count a day before its payment. Until a period is closed, you can go back to "
+                f"{_zone(before)}."
+            )
         return _tell(settings, client.period())
 
 

@@ -1,7 +1,7 @@
 """Notices an option that takes one value and was given several. Click would silently use the last.
 
 Scripts override a setting by giving it again, so the last value still counts, with a warning. But if the option names
-what the command works on, success would claim work that was not done, and so the command is refused.
+a change to the ledger, success would claim work that was not done, and so the command is refused.
 """
 
 import copy
@@ -9,27 +9,10 @@ from typing import Final
 
 import click
 
-# By command, the options that name what it works on.
+# By command, the options of which each value asks for a change to the ledger.
 SUBJECT_OPTIONS: Final = {
-    "access add": ("--accounts",),
-    "account close": ("--to",),
-    "account list": ("--prefix", "--currency", "--status", "--reference"),
     "account load": ("--sheet",),
-    "backup expire": ("--from",),
-    "backup now": ("--to",),
-    "backup status": ("--from",),
-    "backup verify": ("--from",),
-    "drill faults": ("--kinds",),
-    "drill gray": ("--kinds",),
-    "export": ("--to",),
-    "history": ("--code", "--direction"),
-    "node live": ("--name",),
-    "node ready": ("--name",),
-    "node rebuild": ("--name",),
     "pay": ("--sheet",),
-    "reconcile": ("--founding",),
-    "restore": ("--before",),
-    "search": ("--reference",),
     "transaction load": ("--line",),
     "transfer create": ("--post", "--adjust", "--void", "--reverse"),
 }

@@ -10,6 +10,7 @@ from raftpay_cli.command import Group, pass_settings
 from raftpay_cli.exits import ExitCode
 from raftpay_cli.ledger import open_client
 from raftpay_cli.output import emit, table
+from raftpay_cli.repeats import warn
 from raftpay_cli.settings import Settings
 
 
@@ -29,19 +30,22 @@ def set_unit(settings: Settings, code: str, decimals: int, in_use: bool) -> int:
     \b
     raftpay unit set USDC 6
 
-    From then on commands and files read and show its amounts with these decimals. Needs the role controller.
+    From then on commands and files read and show its amounts with these decimals, also those of closed periods. Needs
+    the role controller.
     """
     setting_of(code, decimals)
     smallest = f"{money.format(1, code, exponent=decimals)} {code}"
     with open_client(settings, follows_switch=True) as client:
-        changes_reading = decimals and not in_use and code not in client.units()
-        if changes_reading and any(line.currency == code for line in client.trial_balance().totals):
+        changes_reading = decimals and code not in client.units()
+        if changes_reading and not in_use and any(line.currency == code for line in client.trial_balance().totals):
             raise ConfigError(
                 f"{code} already has accounts. No stored amount changes, so what is shown as 1 {code} today will read "
-                f"{smallest}, for good. If that is right, add --in-use"
+                f"{smallest}, permanently and in closed periods too. If that is right, add --in-use"
             )
         client.set_unit(code, decimals)
         settings.settle(told := f"{code} has {decimals} decimals: its minor unit is {smallest}.")
+        if changes_reading and in_use:
+            warn(f"what was shown as 1 {code} now reads {smallest}, also in the reports of closed periods.")
     emit({"code": code, "decimals": decimals}, is_json=settings.is_json, table=lambda: [told])
     return ExitCode.OK
 

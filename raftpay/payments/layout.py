@@ -62,10 +62,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def read_profile(path: Path) -> Layout:
     """Raises ConfigError."""
     try:
-        text = path.read_text(encoding="utf-8-sig")
-        if not text.strip():
-            raise ValueError("it is empty")
-        return msgspec.convert(tomllib.loads(text), Layout)
+        return msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8-sig")), Layout)
     except OSError as error:
         raise ConfigError(f"the profile {path} cannot be read: {error.strerror}") from error
     except (ValueError, msgspec.ValidationError) as error:

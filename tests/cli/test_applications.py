@@ -4,6 +4,7 @@ import json
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
@@ -132,3 +133,37 @@ def test_tail_waits_and_says_where_it_stopped():
 
         assert "To continue: --after" in tail.stderr.read()
     assert tail.returncode == ExitCode.INTERRUPTED
+
+
+def test_an_empty_file_is_loaded_if_that_is_allowed():
+    Path("in.jsonl").touch()
+
+    assert answer("transaction", "load", "in.jsonl", "--allow-empty")["created"] == 0
+
+
+def test_a_file_with_only_a_header_succeeds_with_a_warning():
+    Path("header-only.csv").write_text("debit_account,credit_account,amount,currency\n")
+
+    done = raftpay("pay", "header-only.csv")
+
+    assert (done.exit_code, "has a header, but no payments" in done.stderr) == (0, True)
+
+
+def test_a_pause_ends_by_the_clock_of_the_ledger(monkeypatch):
+    real_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: real_ns() - 7200 * 10**9)
+
+    until_ns = answer("maintenance", "--for", "1h")["until"]
+    answer("maintenance", "--end")
+
+    assert (until_ns - real_ns()) / 10**9 == pytest.approx(3600, abs=60)
+
+
+def test_a_new_offset_warns_that_past_transfers_may_change_their_day():
+    open_account()
+    assert raftpay("period", "offset", "+00:00").stderr == ""
+
+    done = raftpay("period", "offset", "+00:01")
+    answer("period", "offset", "+00:00")
+
+    assert "before its payment" in done.stderr

@@ -283,7 +283,7 @@ def test_a_setting_can_be_overridden_but_not_silently(line: str, warning: str) -
     assert warning in done.stderr
 
 
-@pytest.mark.parametrize("line", ["transfer --void a --void b", "node ready --name n1 --name=n2"])
+@pytest.mark.parametrize("line", ["transfer --void a --void b", "transaction load --line a --line=b"])
 def test_a_command_that_would_do_only_one_of_two_things_does_nothing(line: str) -> None:
     done = raftpay(*line.split())
 
@@ -301,12 +301,29 @@ def test_the_options_that_must_not_be_repeated_exist() -> None:
 @pytest.mark.parametrize("content", [b"", b"\xef\xbb\xbf \r\n\n"])
 @pytest.mark.parametrize(
     "line",
-    ["transaction load f", "transaction load --line=", "account load f --check", "pay other --check --profile f"],
+    ["transaction load f", "transaction load --line=", "account load f --check"],
 )
 def test_an_empty_input_is_refused(line: str, content: bytes) -> None:
     Path("f").write_bytes(content)
-    Path("other").write_text("debit_account,credit_account,amount,currency\n")
 
     done = raftpay(*line.split())
 
     assert (done.exit_code, "is empty" in done.stderr) == (2, True)
+
+
+def test_an_empty_profile_means_the_defaults_with_a_warning() -> None:
+    Path("empty.toml").touch()
+    Path("f.csv").write_text("debit_account,credit_account,amount,currency\na,b,1.50,EUR\n")
+
+    done = raftpay("pay", "f.csv", "--check", "--profile", "empty.toml")
+
+    assert (done.exit_code, "empty.toml changes no setting" in done.stderr) == (0, True)
+
+
+def test_a_wrapper_can_override_where_an_export_goes(capsys: pytest.CaptureFixture[str]) -> None:
+    parent = click.Context(root, info_name="raftpay")
+
+    context = root.get_command(parent, "export").make_context("export", ["--to", "a", "--to", "b"], parent)
+
+    assert "b" in map(str, context.params.values())
+    assert "Only the last one is used" in capsys.readouterr().err
