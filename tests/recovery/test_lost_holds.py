@@ -22,6 +22,7 @@ def on_hold(id_, flags, amount=None):
 CANCEL, RELEASE = on_hold("cancel", VOID), on_hold("release", VOID)
 LOWER, PART = on_hold("lower", ADJUST, 40), on_hold("part", POST | KEEP_REST, 30)
 FINAL, REST = on_hold("final", POST, 20), on_hold("rest", POST)
+BY_HAND = Transfer("by-hand", "ann", "ben", 50)
 
 
 def is_clear(old, new):
@@ -34,7 +35,12 @@ def is_clear(old, new):
         ([CANCEL], [REST], ["cancel"], ["cancel"], [], 100),
         ([LOWER], [REST], [], ["lower"], [], 100),
         ([CANCEL], [PART], [], ["cancel"], [], 30),
-        ([CANCEL], [PART], ["cancel"], [], [], 30),
+        ([CANCEL], [PART, CANCEL], [], ["cancel"], [], 30),
+        ([FINAL], [replace(PART, amount=80), FINAL], [], ["final"], [], 100),
+        ([LOWER, PART], [LOWER, PART, REST], [], [], [], 40),
+        ([PART, FINAL], [RELEASE, BY_HAND], ["*"], ["part", "final"], [], 50),
+        ([PART, FINAL], [RELEASE, replace(BY_HAND, flags=PENDING)], [], ["part", "final"], [], 0),
+        ([PART, FINAL], [RELEASE, BY_HAND], ["part", "final"], [], [], 100),
         ([CANCEL], [PART, RELEASE], [], ["cancel"], [], 30),
         ([LOWER, CANCEL], [RELEASE], [], [], ["lower", "cancel"], 0),
         ([LOWER, FINAL], [FINAL], [], [], ["lower"], 20),
@@ -59,15 +65,35 @@ def test_the_outcome_of_a_lost_request_whose_hold_has_gone_on(lost, since, inclu
         assert (new.lookup_accounts(["ben"])[0].balance, is_clear(old, new)) == (paid, not left)
 
 
-def test_a_capture_that_is_made_while_the_plan_is_made_is_not_doubled():
+def test_a_void_that_is_included_despite_a_new_capture_needs_no_second_decision():
+    old, new = parted([CANCEL], [PART], shared=[HOLD])
+
+    _, rest = applied(old, new, include=["cancel"])
+
+    assert (rest.left, rest.omitted, new.lookup_accounts(["ben"])[0].credits_pending) == ([], [], 0)
+
+
+def test_skipping_a_repeated_capture_does_not_leave_out_its_lost_refund():
+    refund = Transfer("refund", "", "", 5, flags=REVERSAL, target_id="final")
+    old, new = parted([FINAL, refund], [PART, FINAL], shared=[HOLD])
+
+    _, rest = applied(old, new, skip=["final"])
+
+    assert (rest.left, named(rest.omitted), new.lookup_accounts(["ben"])[0].balance) == ([], ["final"], 45)
+
+
+@pytest.mark.parametrize(
+    ("lost", "meanwhile"), [(PART, [replace(FINAL, amount=30)]), (PART, [RELEASE, BY_HAND]), (FINAL, [PART, FINAL])]
+)
+def test_a_capture_that_is_made_while_the_plan_is_made_is_not_doubled(lost, meanwhile):
     too_much = Transfer("late", "ann", "ben", 1)
-    old, new = parted([too_much, PART], [Transfer("more", "bank", "ann", 1), too_much], shared=[HOLD])
+    old, new = parted([too_much, lost], [Transfer("more", "bank", "ann", 1), too_much], shared=[HOLD])
     plan = plan_of(old, new)
     assert next(plan).ids == ["late"]  # The rows of the new ledger have been read.
 
-    send(new, replace(FINAL, amount=30))
+    send(new, *meanwhile)
 
-    assert named(summed_up(plan).left) == ["part"]
+    assert named(summed_up(plan).left) == [lost.id]
 
 
 def test_what_a_later_plan_leaves_out_does_not_count_as_brought_back():
@@ -138,9 +164,15 @@ def check_random_loss(dice, seen):
         lost.append(random_request(dice, f"lost-{number}", lost))
     for number in range(dice.randrange(5)):
         since.append(dice.choice(lost) if dice.random() < 0.4 else random_request(dice, f"new-{number}", since))
+    if dice.random() < 0.3:
+        since.append(Transfer("by-hand", "bank", dice.choice(["ben", "dan"]), 99, flags=dice.choice([0, PENDING])))
+    if dice.random() < 0.3:
+        since += lost  # Their senders repeat them all.
     wrapped = {one.id for one in (*lost, *since) if dice.random() < 0.15}
     then, now = acknowledged(old, lost, wrapped), acknowledged(new, since, wrapped)
     send(new, after=60 * SECOND)
+    found_holds = filter(None, new.lookup_transfers([hold.id for hold in holds]))
+    ended = {hold.id: hold.pending_status for hold in found_holds if hold.pending_status != "pending"}
 
     refused, rest = applied(old, new, keeps_going=True)
 
@@ -156,11 +188,17 @@ def check_random_loss(dice, seen):
         charged -= sum(
             one.amount
             for one in new.lookup_transfers([*{*then, *now}])
-            if one and one.flags & REVERSAL and one.credit_account == hold.credit_account
+            if one and not then.get(one.id, one).hold_id and one.credit_account == hold.credit_account
         )
+        if hold.id in ended and "by-hand" in now and now["by-hand"].credit_account == hold.credit_account:
+            assert charged == sum(amount for _, amount in after), (lost, since)
+            seen[f"paid by hand, {ended[hold.id]}"] += bool(before - after)
         if after - before:
             # The new capture was made without knowledge of these, so a person has to look at each.
-            unknown = {one.id for one in then.values() if one.hold_id == hold.id} - {*now}
+            requests = [one for one in then.values() if one.hold_id == hold.id]
+            endings = {one.id for one in requests if not one.flags & (PENDING | ADJUST | KEEP_REST)}
+            unknown = {one.id for one in requests if one.id not in now} | endings
+            seen["repeated ending"] += bool(endings & {*now})
             assert (unknown - undecided, charged) == (set(), sum(amount for _, amount in after)), (lost, since)
             assert not (unknown and is_clear(old, new)), (lost, since)
             seen["conflict"] += bool(unknown)
@@ -176,4 +214,5 @@ def test_whatever_both_ledgers_did_nothing_lost_goes_unlisted_or_is_charged_twic
     for seed in range(count):
         check_random_loss(Random(seed), seen)
 
-    assert set(+seen) == {"capture without its hold", "conflict", "omitted", "refused", "all clear"}
+    assert set(+seen) >= {"capture without its hold", "conflict", "omitted", "refused", "all clear"}
+    assert count < 1000 or set(+seen) >= {"repeated ending", "paid by hand, voided", "paid by hand, expired"}

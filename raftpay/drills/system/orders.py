@@ -98,16 +98,18 @@ class InterruptedHolds:
 
 def interrupted_holds() -> InterruptedHolds:
     guest, total, lowered, part = f"{SHOP}:guest", 30_000, 10_000, 7_000
+    # The lost capture comes back without a question only if nothing new is paid between its two accounts.
+    payees = {"flight": FEES, "hotel": FEES, "car": SUPPLIER, "deposit": FEES}
 
     def change(hold: str, action: str, id_: str, amount: int = total, /, **body: object) -> Write:
-        write = _post(f"holds/{hold}/{action}", body, Line(id_, guest, FEES, amount, CURRENCY))
+        write = _post(f"holds/{hold}/{action}", body, Line(id_, guest, payees[hold], amount, CURRENCY))
         return replace(write, moves=action == "post")
 
     def refund(capture: str, amount: int) -> Write:
         line = Line(f"{capture}-refund", FEES, guest, amount, CURRENCY)
         return _post(f"transfers/{capture}/reverse", {"amount": str(amount)}, line)
 
-    holds = [Line(name, guest, FEES, total, CURRENCY) for name in ("flight", "hotel", "car", "deposit")]
+    holds = [Line(name, guest, payee, total, CURRENCY) for name, payee in payees.items()]
     lost = {
         change("flight", "void", "flight-cancelled"): "left",
         change("hotel", "adjust", "hotel-lowered", total=str(lowered)): "left",

@@ -6,7 +6,7 @@ after it is read, a page at a time: memory does not grow with the ledger. The bo
 """
 
 import dataclasses
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from mmap import mmap
@@ -44,6 +44,7 @@ from raftpay.payments.register import FILES, is_run, is_same_run, run_name, run_
 _CONCLUSIONS: Final = ("through:", "done:")
 _ENDED_SINCE: Final = "The hold that it posted has ended: --apply can bring it back as a plain transfer"
 CAPTURED_SINCE: Final = "Its hold was captured by another request in the new ledger"
+REPEATED_TOO_LATE: Final = "It was made again only after another request had captured part of its hold"
 _RETRIED_BY_PAY: Final = (
     "`raftpay pay --retry-refused` had made it: run that again with the same file, and it is paid once"
 )
@@ -221,7 +222,9 @@ class Comparison:
     def __init__(self, old: Ledger, new: Books, certain_until: int, now_ns: int) -> None:
         self._old, self._new = old, new
         self._certain_until, self._now_ns = certain_until, now_ns
-        self._payments_since = _Payments()
+        self._payments_since = _Payments(lambda one: (one.debit_account, one.credit_account, one.amount))
+        # The pairs of accounts that have a payment or a hold, in either direction, which the old ledger does not have.
+        self._pairs_since = _Payments(lambda one: tuple(sorted((one.debit_account, one.credit_account))))
         self._retried: dict[str, TransferRecord] = {}
         self._replaced = set[str]()
         self._holds: dict[str, TransferRecord] = {}
@@ -268,18 +271,29 @@ class Comparison:
                 self._captured_since.add(now.hold_id)
 
     def _may_be_captured_since(self, hold: TransferRecord) -> bool:
-        """Whether this hold of the new ledger may have a capture that the old ledger does not have.
+        """Whether this hold of the new ledger may have a capture that the old ledger does not have."""
+        return hold.id in self._captured_since or (self._has_just_ended(hold) and hold.captured != 0)
 
-        The new ledger is in use, so the hold can have ended after `made_since` read its rows.
-        """
-        has_just_ended = hold.pending_status in ("posted", "voided") and hold.id not in self._seen_ending
-        return hold.id in self._captured_since or (has_just_ended and hold.captured != 0)
+    def _has_just_ended(self, hold: TransferRecord) -> bool:
+        """The new ledger is in use, so a hold can have ended after `made_since` read its rows."""
+        return hold.pending_status in ("posted", "voided") and hold.id not in self._seen_ending
+
+    def _is_repeated_too_late(self, now: TransferRecord) -> bool:
+        """Whether this repeat of a void or a final capture follows a capture that the original would have prevented."""
+        if not now.flags & (POST | VOID) or now.flags & (ADJUST | KEEP_REST):
+            return False
+        if now.hold_id in self._captured_since:
+            return True
+        hold = None if now.hold_id in self._seen_ending else self._new.lookup_transfers([now.hold_id])[0]
+        return hold is not None and (hold.captured or 0) > (self._holds[hold.id].captured or 0)
 
     def _note(self, now: TransferRecord, then: TransferRecord | None) -> None:
         self._has_retries |= _is_retry(now)
         self._has_transactions |= bool(now.transaction_id)
         if then is None and not now.flags & ADJUST:
             self._payments_since.add(now)
+        if not now.flags & VOID and (then is None or then.amount != now.amount):
+            self._pairs_since.add(now)
         if now.flags & (ADJUST | KEEP_REST):
             self._changed[now.hold_id] = max(self._changed.get(now.hold_id, 0), then.timestamp if then else TIME_MAX)
 
@@ -318,8 +332,12 @@ class Comparison:
                 is_in_chain = (follows_link or self._is_linked) and not then.transaction_id
                 target = targets.get(then.target_id)
                 yield (target and self._conflict(then, target)) or self.judge(then, target, is_in_chain=is_in_chain)
+            elif not _is_same(then, now):
+                yield Finding(Fate.OTHERWISE, then, now)
+            elif self._is_repeated_too_late(now):
+                yield Finding(Fate.OTHERWISE, then, now, REPEATED_TOO_LATE)
             else:
-                yield Finding(Fate.AGAIN if _is_same(then, now) else Fate.OTHERWISE, then, now)
+                yield Finding(Fate.AGAIN, then, now)
 
     def _replaced_runs(self, records: Sequence[TransferRecord]) -> set[str]:
         """Those of these records, and of the runs that made these payments."""
@@ -442,12 +460,13 @@ def as_a_whole(legs: Sequence[Finding]) -> list[Finding]:
 
 
 class _Payments:
-    """Remembers payments by accounts and amount, in the same memory however many they are.
+    """Remembers payments by a key, in the same memory however many they are.
 
     Of ten million payments that were never added, it takes some thousand for known: a person decides more than needed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, key: Callable[[TransferRecord], Hashable]) -> None:
+        self._key = key
         # The system gives memory only to those parts that are used.
         self._bits = mmap(-1, 1 << (_PLACE_BITS - 3))
         self._has_any = False
@@ -461,7 +480,7 @@ class _Payments:
         return self._has_any and all(self._bits[byte] & bit for byte, bit in self._places(payment))
 
     def _places(self, payment: TransferRecord) -> Iterator[tuple[int, int]]:
-        number = hash((payment.debit_account, payment.credit_account, payment.amount))
+        number = hash(self._key(payment))
         for part in (number, number >> _PLACE_BITS):
             place = part & (1 << _PLACE_BITS) - 1
             yield place >> 3, 1 << (place & 7)

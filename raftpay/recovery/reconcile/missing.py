@@ -7,7 +7,7 @@ It is made page by page: to show it, again to send it if the ledger has changed 
 2. All else comes in its old order, by chains and transactions.
 3. What has been decided in the new ledger stands. An older freeze, limit or grant never overrides it.
 4. A transfer counts on its old day, unless that is closed now. A period is closed again only with its old figures.
-5. A capture whose hold has ended comes back as a plain transfer, unless another capture may have replaced it.
+5. A capture whose hold has ended comes back as a plain transfer, unless another payment may have replaced it.
 6. A request that does not come back is listed with the reason, even if it would change nothing now.
 """
 
@@ -58,6 +58,7 @@ from raftpay.ledger.types import SpendId, Step
 from raftpay.payments.register import FILES
 from raftpay.recovery.reconcile.comparing import (
     CAPTURED_SINCE,
+    REPEATED_TOO_LATE,
     Books,
     Comparison,
     Fate,
@@ -80,6 +81,7 @@ _ACTIONS: Final = {
 _KINDS: Final = {FORCED: "forced transfers", PENDING: "holds", POST: "posts", ADJUST: "adjustments", VOID: "voids"}
 REDATED: Final = "moved to today"
 CLOSINGS: Final = "period locks"
+_REPEATS: Final = "repeats"
 _MISTAKE: Final = "It is a mistake that you named"
 _INCLUDE: Final = "If it should come back, add --include"
 _SUSPECT: Final = f"The restore may have been meant to undo it. {_INCLUDE}"
@@ -208,7 +210,7 @@ class _Planner(Comparison):
         self._absent: dict[str | tuple[str, str], Verdict] = {}
         self._calendar, self._differs_from, self._expired = Calendar.of(old.settings), DAY_MAX, set[str]()
         self._today = self._calendar.day_of(choices.now_ns)
-        # The lost captures of the current page whose holds were posted or voided in the new ledger, and those holds.
+        # The lost captures of the current page whose holds have ended in the new ledger, and those holds.
         self._ended_holds: dict[str, TransferRecord] = {}
         # The transfers of the old ledger that count, or will count, on another day in the new one, with that day.
         self._new_days: dict[str, int] = {}
@@ -226,7 +228,7 @@ class _Planner(Comparison):
     def _settled(self, item: Item) -> Item:
         if self._choices.is_among(self._choices.skip, item.ids) and item.verdict is not Verdict.OMITTED:
             item = item.but(Verdict.OMITTED, "You named it with --skip")
-        if item.verdict is not Verdict.BRING:
+        if item.verdict is not Verdict.BRING and item.kind != _REPEATS:
             self._differs_from = min([self._differs_from, *map(self._counted_on, item.records)])
             self._absent.update((record.id, item.verdict) for record in item.records)
             self._absent.update((("account", id_), item.verdict) for id_ in item.ids if item.kind == "accounts")
@@ -401,6 +403,8 @@ class _Planner(Comparison):
     # ---- transfers
 
     def judge(self, then: TransferRecord, target: TransferRecord | None, *, is_in_chain: bool) -> Finding:
+        if target is not None and then.flags & POST and self.pending_status(target) not in ("", "pending"):
+            self._ended_holds[then.id] = target
         if target is None or not then.hold_id or target.pending_status in ("", "pending"):
             return Finding(Fate.LOST, then)
         status = target.pending_status
@@ -410,10 +414,8 @@ class _Planner(Comparison):
             )
         if then.flags & POST and self._would_charge_twice(then, target):
             return Finding(Fate.OTHERWISE, then, why=f"{CAPTURED_SINCE}, and does not allow both captures")
-        if status != "expired":
-            if then.flags & VOID:
-                return Finding(Fate.OTHERWISE, then, why=f"Its hold was {status} in the new ledger, under another id")
-            self._ended_holds[then.id] = target
+        if status != "expired" and then.flags & VOID:
+            return Finding(Fate.OTHERWISE, then, why=f"Its hold was {status} in the new ledger, under another id")
         return Finding(Fate.LOST, then)
 
     def _would_charge_twice(self, capture: TransferRecord, hold: TransferRecord) -> bool:
@@ -436,6 +438,14 @@ class _Planner(Comparison):
             return
         records = [leg.record for leg in legs]
         ids = [*([whole.id] if whole else []), *(record.id for record in records)]
+        if all(leg.fate is Fate.AGAIN or leg.why == REPEATED_TOO_LATE for leg in revised):
+            # What --include has brought back looks like its sender's repeat, and has been decided.
+            if not self._choices.is_among(self._choices.include, ids) or self._choices.is_among(
+                self._choices.skip, ids
+            ):
+                why = f"{REPEATED_TOO_LATE}. Refund what was not owed, then add --skip"
+                yield Item(_REPEATS, ids, None, Verdict.LEFT, why, records)
+            return
         kind, day = _kind_of(records, whole), min(map(self._counted_on, records))
         if moved := [record.id for record in records if self._moves_to_today(record)]:
             self._new_days.update(dict.fromkeys(ids if whole else moved, self._today))
@@ -467,8 +477,7 @@ class _Planner(Comparison):
         include = self._choices.include
         ended = (self._ended_holds[one.id] for one in item.records if one.id in self._ended_holds)
         why = next((leg.why.rpartition(": ")[0] for leg in legs if leg.is_withheld), "")
-        if not why and any(map(self._may_be_captured_since, ended)):
-            why = f"{CAPTURED_SINCE}: perhaps instead of it"
+        why = why or next(filter(None, map(self._replacement, ended)), "")
         if why:
             # It may be the refund of a mistake or a second charge, which no prefix is to sweep in.
             include = [id_ for id_ in item.ids if id_ in include and not id_.endswith("*")]
@@ -480,6 +489,16 @@ class _Planner(Comparison):
             else item
         )
 
+    def _replacement(self, hold: TransferRecord) -> str:
+        """Say what may have replaced a lost capture of this hold, which has ended in the new ledger, or return ""."""
+        if self._may_be_captured_since(hold):
+            return f"{CAPTURED_SINCE}: perhaps instead of it"
+        if hold in self._pairs_since:
+            return "Its hold has ended, and the same accounts have a new payment or hold: perhaps instead of it"
+        if self._has_just_ended(hold):
+            return "Its hold ended while this plan was made, so it may have just been paid in another way"
+        return ""
+
     def _can_be_doubtful(self, record: TransferRecord) -> bool:
         """A void is harmless, unless bringing it back would hide a capture that it should have prevented."""
         is_void = record.flags & (VOID | ADJUST) == VOID
@@ -487,7 +506,9 @@ class _Planner(Comparison):
 
     def _made_again(self, records: list[TransferRecord], whole: TransactionRecord | None) -> Step:
         events = [_as_made(one, is_linked=whole is None and one is not records[-1]) for one in records]
-        events = [_without_hold(event) if event.id in self._ended_holds else event for event in events]
+        for place, event in enumerate(events):
+            if (hold := self._ended_holds.get(event.id)) and self.pending_status(hold) != "expired":
+                events[place] = _without_hold(event)
         expired, by = [one.id for one in records if one.id in self._expired], records[0].by
         day = 0 if records[0].debit_account == FILES else self._calendar.day_of(records[0].timestamp)
         if whole is None:

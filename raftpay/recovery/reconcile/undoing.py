@@ -15,7 +15,7 @@ from typing import Final
 
 from raftpay.errors import ConfigError
 from raftpay.ledger import TransferFlag, TransferRecord
-from raftpay.recovery.reconcile.comparing import Fate, Finding
+from raftpay.recovery.reconcile.comparing import REPEATED_TOO_LATE, Fate, Finding
 
 _BALANCING: Final = int(TransferFlag.BALANCING_DEBIT | TransferFlag.BALANCING_CREDIT)
 _UNNAMED: Final = "It may be what the restore was meant to undo: see --mistake and --no-mistake"
@@ -91,7 +91,7 @@ class Undoing:
             self._follow(then, cause)
         if not named:
             return _withhold(found, f"It may have depended on the mistake {cause}: pay it anew only if it is owed")
-        if found.fate is Fate.AGAIN:
+        if found.fate is Fate.AGAIN or found.why == REPEATED_TOO_LATE:
             return replace(found, fate=Fate.OTHERWISE, why=_REPEATED)
         return Finding(Fate.UNDONE, then) if found.fate in (Fate.LOST, Fate.DECIDE) else found
 
