@@ -413,6 +413,21 @@ class Comparison:
             return "The same amount was paid between the same accounts since, under another id: perhaps instead of it"
         return ""
 
+    def _replacement(self, hold: TransferRecord) -> str:
+        """Say what may have replaced a lost capture of this hold, which has ended in the new ledger, or return ""."""
+        if self._may_be_captured_since(hold):
+            return f"{CAPTURED_SINCE}: perhaps instead of it"
+        if hold in self._pairs_since:
+            return "Its hold has ended, and the same accounts have a new payment or hold: perhaps instead of it"
+        if self._has_just_ended(hold):
+            return "Its hold ended while this plan was made, so it may have just been paid in another way"
+        return ""
+
+    def _can_be_doubtful(self, record: TransferRecord) -> bool:
+        """A void is harmless, unless bringing it back would hide a capture that it should have prevented."""
+        is_void = record.flags & (VOID | ADJUST) == VOID
+        return record.target_id in self._captured_since if is_void else record.debit_account != FILES
+
     def _objection(self, then: TransferRecord, target_status: str, *, target_is_there: bool) -> str:
         """Why a file cannot bring the transfer back, or must not before a person has decided; "" if it can."""
         if not _is_sent(then):

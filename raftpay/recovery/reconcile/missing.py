@@ -489,21 +489,6 @@ class _Planner(Comparison):
             else item
         )
 
-    def _replacement(self, hold: TransferRecord) -> str:
-        """Say what may have replaced a lost capture of this hold, which has ended in the new ledger, or return ""."""
-        if self._may_be_captured_since(hold):
-            return f"{CAPTURED_SINCE}: perhaps instead of it"
-        if hold in self._pairs_since:
-            return "Its hold has ended, and the same accounts have a new payment or hold: perhaps instead of it"
-        if self._has_just_ended(hold):
-            return "Its hold ended while this plan was made, so it may have just been paid in another way"
-        return ""
-
-    def _can_be_doubtful(self, record: TransferRecord) -> bool:
-        """A void is harmless, unless bringing it back would hide a capture that it should have prevented."""
-        is_void = record.flags & (VOID | ADJUST) == VOID
-        return record.target_id in self._captured_since if is_void else record.debit_account != FILES
-
     def _made_again(self, records: list[TransferRecord], whole: TransactionRecord | None) -> Step:
         events = [_as_made(one, is_linked=whole is None and one is not records[-1]) for one in records]
         for place, event in enumerate(events):
