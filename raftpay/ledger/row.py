@@ -68,7 +68,8 @@ class Movement(Struct, frozen=True, array_like=True, gc=False):
     transaction_id: of a leg.
     value_date: the number of a day (days.py); 0 if none was sent.
     hold_total: of an ADJUST and a successor (successors.py): what the hold has captured and reserves, together.
-    expires_at: of a successor, nanoseconds; 0 means never.
+    expires_at: of a successor, nanoseconds; 0 means never. The flags have no bit left, so a reversal has 1 here if it
+        is marked as partial (rules/create_transfers.py).
     """
 
     row: int

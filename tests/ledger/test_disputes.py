@@ -52,6 +52,19 @@ def test_a_refund_that_was_reversed_under_any_version_can_be_made_again(before, 
     assert books.pay(on("rest", "again", F.REVERSAL), REST) == ["created", "exists"]
 
 
+@pytest.mark.parametrize("is_sealed", [False, True])
+def test_a_partial_refund_after_a_reversed_one_does_not_pass_for_the_rest(is_sealed):
+    books = Books(6)
+    books.sealed = OnDisk()
+    books.restore(books.image())
+    books.pay(ORDER, replace(DISPUTE, amount=100), WON, part := on("order", "part", F.REVERSAL, 10))
+    if is_sealed:
+        restart(books)
+
+    assert books.pay(replace(REST, id="part"), part, REST) == ["exists_with_different_amount", "exists", "created"]
+    assert books.pay(on("part", "back", F.REVERSAL), REST) == ["created", "exists"]
+
+
 def test_reversing_a_transaction_cannot_refund_a_payment_twice():
     books = Books(6)
     books.pay(ORDER, DISPUTE)
@@ -114,6 +127,8 @@ def test_net_refunds_do_not_depend_on_what_is_in_memory(seed, monkeypatch):
             flags, amount = dice.choice([(0, 3), (0, 20), (0, None), (F.TAKE_REST, None)])
             events.append(on(dice.choice(targets), f"r{step}-{place}", int(F.REVERSAL | flags | linked), amount))
             targets.append(events[-1].id)
+        known = dice.choice(list(twin.books.transfers.values()))
+        events.append(on(known.target_id, known.id, int(F.REVERSAL | F.TAKE_REST)))
         command = Command(100 * step, [CreateTransfers(events)])
         (answer,) = real.ledger.apply(read_command(b"\6" + msgspec.msgpack.encode(command)))
         assert [R(number).wire_name for number in answer.results] == twin.apply(command)[0][1]

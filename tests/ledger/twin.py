@@ -348,6 +348,9 @@ class Twin:
         if stored.flags & ADJUST:
             rest, books.totals[stored.id] = stored.amount - books.captured(stored.target_id), stored.amount
             stored = structs.replace(stored, flags=stored.flags | VOID, amount=reserved)
+        if stored.flags & REVERSAL and self.version >= 6:
+            follows_reversed = books.net_refund(stored.target_id) != books.reversed_amount(stored.target_id)
+            books.is_partial_refund[stored.id] = follows_reversed and stored.amount < self._rest(stored)
         books.transfers[stored.id], books.makers[stored.id] = stored, self.caller
         if stored.flags & (POST | VOID):
             books.ended[stored.target_id] = "posted" if stored.flags & POST else "voided"
@@ -438,6 +441,7 @@ class Twin:
         if t.flags & TAKE_REST:
             paid = self.books.transfers[known.target_id].amount if known.flags & REVERSAL else 0
             same_amount = t.amount is None and self.books.reversed_amount(known.target_id) >= paid
+            same_amount &= not (self.version >= 6 and self.books.is_partial_refund.get(known.id))
         elif known.flags & ADJUST:
             same_amount = t.amount in (None, self.books.totals[known.id])
         elif t.flags & BALANCING:

@@ -73,6 +73,7 @@ class Books:
     last_expiry_at: int = 0
     deadlines: dict[str, int] = field(default_factory=dict)  # successor → when it expires, or 0
     totals: dict[str, int] = field(default_factory=dict)  # successor or adjustment → hold_total
+    is_partial_refund: dict[str, bool] = field(default_factory=dict)  # known only after a reversed refund
     period: dict[str, int] = field(default_factory=dict)  # "closed" and "offset"
 
     def copy(self) -> "Books":

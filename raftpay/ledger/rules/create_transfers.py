@@ -16,7 +16,9 @@ Version 6 changes these rules:
 1. what is left to refund of a transfer is its amount less its net refund (tables/reversed_amounts.py);
 2. a reversal may not have a value date before the day on which its target counts;
 3. an open hold keeps an account from being closed permanently even if it reserves nothing;
-4. a transfer whose value date a replay has dropped may be repeated with that date (redated.py).
+4. a transfer whose value date a replay has dropped may be repeated with that date (redated.py);
+5. a refund that follows a reversed one and leaves something is marked as partial, because the sums no longer show that
+   TAKE_REST cannot have made it.
 """
 
 from itertools import islice
@@ -80,6 +82,7 @@ class TransferCreator:
     """
 
     imported_flag: Final = IMPORTED
+    marks_partial_refunds = True
 
     def __init__(self, books: Books) -> None:
         self.version = COMMAND_VERSION
@@ -225,8 +228,9 @@ class TransferCreator:
         if event.flags & TAKE_REST:
             # If something is left to send back, the id was that of a partial refund. Refunds that were reversed since
             # still count here, so that the answer to a retry never changes.
-            is_partial = (
-                found.flags & REVERSAL and self._transfers.reversed_amounts.of(found.link) < found.target_amount
+            is_marked = self.version >= NET_REFUNDS_VERSION and found.expires_at
+            is_partial = found.flags & REVERSAL and (
+                is_marked or self._transfers.reversed_amounts.of(found.link) < found.target_amount
             )
             return event.amount is None and not is_partial
         if event.flags & ADJUST:
@@ -439,7 +443,12 @@ class TransferCreator:
         result = self._check_room(debit, credit, amount, event.flags, 0)
         if result:
             return result
-        self._enter(event, time, target, amount=amount)
+        # The compiled path leaves every refund that follows a reversed one to this code.
+        follows_reversed = self.version >= NET_REFUNDS_VERSION and transfers.reversed_amounts.taken_back.get(target.row)
+        is_marked = bool(follows_reversed) and amount < left and self.marks_partial_refunds
+        if is_marked:
+            self._books.use_cards()  # Versions before that lack the column.
+        self._enter(event, time, target, amount=amount, is_marked=is_marked)
         if amount and transfers.reversed_amounts.of(target.row) > target.amount:
             self._books.require_version(NET_REFUNDS_VERSION)
         return CREATED
@@ -505,7 +514,9 @@ class TransferCreator:
             return CreateTransferResult.OVERFLOWS_DEBITS
         return CreateTransferResult.OVERFLOWS_CREDITS
 
-    def _enter(self, event: Transfer, time: int, target: Movement, *, amount: int, hold_total: int = 0) -> None:
+    def _enter(
+        self, event: Transfer, time: int, target: Movement, *, amount: int, hold_total: int = 0, is_marked: bool = False
+    ) -> None:
         """Enters a settlement or reversal that has passed all checks. Must succeed."""
         reference, code = self._filled_in(event, target)
         if reference != event.reference:
@@ -521,4 +532,5 @@ class TransferCreator:
             code=code,
             target=target,
             hold_total=hold_total,
+            expires_at=int(is_marked),
         )

@@ -202,6 +202,8 @@ class _Transfers(TransferCreator):
     """After a refusal the caller takes back what was entered. first_day: of the step."""
 
     first_day = 0
+    # A step names the amount even if its sender used TAKE_REST, and may still repeat that.
+    marks_partial_refunds = False
 
     def create(self, event: Transfer, time: int) -> CreateTransferResult:
         day = 0 if event.flags & IMPORTED else self.first_day
