@@ -56,6 +56,7 @@ def test_pages_load_nothing_foreign_and_cannot_be_framed(web):
     assert "frame-ancestors 'none'" in policy
 
 
+@pytest.mark.medium
 def test_a_large_body_is_refused_before_it_is_sent():
     with nowhere(body_bytes_max=1000) as web:
         announced = web.raw(HEAD + b"Content-Length: 1000000000\r\nExpect: 100-continue\r\n\r\n")
@@ -65,6 +66,7 @@ def test_a_large_body_is_refused_before_it_is_sent():
     assert chunked.startswith(b"HTTP/1.1 413")
 
 
+@pytest.mark.medium
 def test_a_stalled_head_or_body_loses_its_connection():
     with nowhere(body_s_max=0.05, idle_s_max=0.5) as web:
         assert web.raw(HEAD) == b""

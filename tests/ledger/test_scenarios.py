@@ -19,7 +19,7 @@ RESULTS: dict[str, type[Result]] = {
 }
 
 
-@pytest.mark.parametrize("side", SIDES)
+@pytest.mark.parametrize("side", ["ledger", pytest.param("twin", marks=pytest.mark.medium)])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=[scenario.name for scenario in SCENARIOS])
 def test_scenario(scenario: Scenario, side: str) -> None:
     try:
