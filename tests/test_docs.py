@@ -100,6 +100,8 @@ def test_the_page_of_json_has_the_keys_that_commands_print() -> None:
 
 def test_a_written_page_stays_short() -> None:
     sizes = {name_of(page): page.stat().st_size for page in PAGES if page not in GENERATORS}
+    # It grows with each release.
+    del sizes["docs/earlier-releases.md"]
 
     assert [name for name, size in sizes.items() if size > PAGE_BYTES_MAX] == []
 
