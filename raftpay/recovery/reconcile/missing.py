@@ -498,8 +498,8 @@ class _Planner(Comparison):
         day = 0 if records[0].debit_account == FILES else self._calendar.day_of(records[0].timestamp)
         if whole is None:
             return Step(CreateTransfers(events, by), expired=expired, day=day)
-        event = Transaction(whole.id, events, whole.conditions, whole.metadata or None, whole.reverses)
-        return Step(CreateTransactions([event], by), expired=expired, day=day)
+        transaction = Transaction(whole.id, events, whole.conditions, whole.metadata or None, whole.reverses)
+        return Step(CreateTransactions([transaction], by), expired=expired, day=day)
 
 
 def events_since(ledger: Ledger, time: int) -> Iterator[Change]:
