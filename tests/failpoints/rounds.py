@@ -40,9 +40,12 @@ def pay_while_it_runs(cluster: FailpointCluster) -> None:
 
 
 def let_it_come_back(cluster: FailpointCluster) -> None:
-    """It is away until the others have no log left for it, and then comes back."""
-    applied = cluster.applied(cluster.victim.name)
+    """It is away until the others have sealed history that it lacks and dropped the log of it, and then comes back."""
     cluster.kill(cluster.victim.name)
+    known = cluster.files(cluster.victim.name, "index/*.lookup")
+    while any(len(cluster.files(name, "index/*.lookup") - known) < 2 for name in cluster.healthy()):
+        cluster.pay()
+    applied = max(map(cluster.applied, cluster.healthy()))
     while min(cluster.first_indexes()) <= applied + 1:
         cluster.pay()
     cluster.victim.arm(is_armed=True)
