@@ -444,8 +444,8 @@ class TransferCreator:
         if result:
             return result
         # The compiled path leaves every refund that follows a reversed one to this code.
-        follows_reversed = self.version >= NET_REFUNDS_VERSION and transfers.reversed_amounts.taken_back.get(target.row)
-        is_marked = bool(follows_reversed) and amount < left and self.marks_partial_refunds
+        may_mark = amount < left and self.version >= NET_REFUNDS_VERSION and self.marks_partial_refunds
+        is_marked = may_mark and bool(transfers.reversed_amounts.taken_back.get(target.row))
         if is_marked:
             self._books.use_cards()  # Versions before that lack the column.
         self._enter(event, time, target, amount=amount, is_marked=is_marked)
