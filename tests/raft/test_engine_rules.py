@@ -551,3 +551,22 @@ def test_a_follower_leaves_a_small_entry_to_its_tick_and_applies_a_large_one_at_
         assert follower.applied_index == index - left
         follower.tick()
         assert follower.applied_index == index
+
+
+def test_5_4_2_a_majority_for_an_entry_of_an_earlier_term_does_not_count_as_committed(lab):
+    engine = lab.elect("n1")
+    lab.propose(b"old")
+    lab.sync("n1")
+    old_index, old_term = engine.last_index, engine.term
+    # It hears of a later term before the entry is delivered, and then wins the term after that.
+    engine.receive("n3", Heartbeat(old_term + 1, 1, 0, 0))
+    lab.clock.now_s += 1
+    engine.tick()
+    engine.receive("n2", PreVoteReply(term=old_term + 2, granted=True))
+    engine.receive("n2", Vote(term=old_term + 2))
+    assert engine.role == LEADER
+
+    engine.replication.followers["n2"].match_index = old_index
+
+    assert engine.replication.quorum_index() == old_index > engine.commit_index
+    assert engine.replication.committed() == 0

@@ -163,3 +163,13 @@ def test_old_backups_go_even_if_unfinished_objects_cannot_be_listed(tmp_path: Pa
         expire(backups, "pay-1", keep_days=3, now_ns=backups.history(*KEY).last_ns)
 
     assert len(backups.states()) == 1
+
+
+def test_a_clock_that_is_ahead_expires_no_more_than_a_right_one(backups):
+    backups.clock_ns = lambda: LAST_DAY * DAY_NS
+    fill(backups, random.Random(0))
+
+    right, ahead = (obsolete(backups, "pay-1", keep_days=KEPT_DAYS, now_ns=day * DAY_NS) for day in (LAST_DAY, 1000))
+
+    assert right
+    assert ahead == right
